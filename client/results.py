@@ -3,25 +3,32 @@
 runs/train/
     files-3fa9c2d1/     the files of one job. Another script, argument or project gives another folder
     files               a link to the folder that was fetched last
+
+The next attempt of a job begins with the files in its folder, so it replaces only what the script has had before it.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from stat import S_ISREG
 from typing import NamedTuple
 
 from paramserver.client.connection.client import ControlClient
-from paramserver.models.files.returned_files import ReturnedFiles, Summary
+from paramserver.models.files.returned_files import ReturnedFiles, Summary, is_returnable, stream_files
 from paramserver.system.temporary import remove_abandoned
-from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError
+from paramserver.wire.errors import Busy, NotSaved, ParamserverError, ProtocolError, RequestError
 from paramserver.wire.job.file_names import LATEST_FILES_LINK, RETURNED_FOLDER, list_names
 from paramserver.wire.progress import reading
 from paramserver.wire.security.printable import printable
+
+log = logging.getLogger(__name__)
 
 
 class Fetched(NamedTuple):
@@ -32,7 +39,48 @@ class Fetched(NamedTuple):
     names: list[str]
 
     def __str__(self) -> str:
-        return f"the script has written {printable(list_names(self.names))} to {self.folder}"
+        return f"the script's files ({printable(list_names(self.names))}) are in {self.folder}"
+
+
+def _folder_of(run: Path, job_id: str, project: str) -> Path:
+    digest = hashlib.sha256(json.dumps([job_id, project]).encode()).hexdigest()
+    return run / f"{LATEST_FILES_LINK}-{digest[:8]}"
+
+
+def latest_folder(run: Path) -> Path | None:
+    """Return the folder that was fetched last; None if there is no link to one."""
+    with suppress(OSError):
+        if RETURNED_FOLDER.fullmatch(name := os.fspath((run / LATEST_FILES_LINK).readlink())):
+            return run / name
+    return None
+
+
+def send_earlier_results(client: ControlClient, job_id: str, project: str, run: Path, continues_other: bool) -> None:
+    """Send the files in a job's folder to the server, so that the script finds them as it would on this machine.
+
+    Args:
+        project: the version of the project.
+        continues_other: the job continues another one. Without a folder of its own, it gets the latest files.
+
+    Raises:
+        RequestError: if they cannot be sent.
+    """
+    folder = _folder_of(run, job_id, project)
+    if continues_other and not folder.exists():
+        folder = latest_folder(run) or folder
+    if folder.is_symlink() or not folder.is_dir():
+        return
+    remove_abandoned(folder)
+    try:
+        paths = (Path(parent, name) for parent, _, names in os.walk(folder) for name in names)
+        files = {path.relative_to(folder).as_posix(): path.lstat() for path in paths}
+        sizes = {name: each.st_size for name, each in files.items() if S_ISREG(each.st_mode) and is_returnable(name)}
+        log.warning("sending the job's earlier files from %s (%.1f MB)", folder, sum(sizes.values()) / 1e6)
+        client.send_earlier_results(job_id, partial(stream_files, folder, sizes, project))
+    except (OSError, Busy, NotSaved) as error:
+        raise RequestError(
+            f"the job's earlier files cannot be sent: {error}. To run the script without them, rename {folder}"
+        ) from None
 
 
 def unfetched_results(client: ControlClient, job_id: str) -> Summary | None:
@@ -55,8 +103,7 @@ def fetch_into_run(client: ControlClient, job_id: str, run: Path, unless_fetched
 
     def make_folder(summary: Summary) -> Path:
         run.mkdir(mode=0o700, parents=True, exist_ok=True)
-        digest = hashlib.sha256(json.dumps([job_id, summary.project]).encode()).hexdigest()
-        return run / f"{LATEST_FILES_LINK}-{digest[:8]}"
+        return _folder_of(run, job_id, summary.project)
 
     try:
         fetched = _fetch(client, job_id, make_folder, unless_fetched)
@@ -106,10 +153,9 @@ def _fetch(
             raise
 
     fetched = client.read_results(job_id, write, unless_fetched)
-    if fetched is not None:
-        # The files have arrived. Without the mark, the same command would only fetch them again.
-        with suppress(ParamserverError):
-            client.mark_fetched(job_id)
+    # The files have arrived. Without the mark, the same command would only fetch them again.
+    with suppress(ParamserverError):
+        client.mark_fetched(job_id)
     return fetched
 
 
@@ -117,6 +163,6 @@ def _link_as_latest(folder: Path) -> None:
     link = folder.with_name(LATEST_FILES_LINK)
     # Do without the link where none can be created, as on Windows without the privilege, or if the name is taken.
     with suppress(OSError):
-        if link.is_symlink() and RETURNED_FOLDER.fullmatch(os.fspath(link.readlink())):
+        if latest_folder(folder.parent) is not None:
             link.unlink()
         link.symlink_to(folder.name, target_is_directory=True)

@@ -7,6 +7,9 @@ import hashlib
 import hmac
 import json
 import logging
+import os
+import re
+import shlex
 import sys
 import time
 from collections import defaultdict
@@ -15,8 +18,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from paramserver.client.connection.client import FINAL_STATES, ControlClient
-from paramserver.client.results import fetch_into_run, unfetched_results
+from paramserver.client.results import fetch_into_run, send_earlier_results, unfetched_results
 from paramserver.models.files.archive import unpack
+from paramserver.models.files.returned_files import is_returnable
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.system.signals import Terminated
 from paramserver.v1 import paramserver_pb2 as pb
@@ -31,6 +35,9 @@ from paramserver.wire.security.printable import printable, printable_output
 log = logging.getLogger(__name__)
 
 _POLL_INTERVAL_S = 0.1
+
+#: Enough of a script's stderr for the last line of a traceback.
+_STDERR_CHARS = 1000
 
 
 def script_job(script: str, arguments: Sequence[str] = (), *, module: bool = False, **settings: object) -> Job:
@@ -102,26 +109,27 @@ def run_script(
     """
     assert job.script is not None
     job_id = _choose_id(client, job) if job.project and not has_own_worker else script_job_id(job, client.address)
-    name = job.script.name
     after = 0
     joins_running_job = False
     if (earlier := _look_up(client, job_id)) is not None:
         has_ended = enum_name(pb.JobState, earlier.job.state) in FINAL_STATES
-        if has_ended and job.project and (unfetched := unfetched_results(client, job_id)) is not None:
-            if unfetched.project != unpack(job.archive).version:
-                _fetch_earlier(client, earlier.job, run)
-            elif earlier.job.state == pb.JOB_STATE_DONE and not detach:
-                log.warning("job %s is done already; `paramserver logs` shows its output", earlier.job.name)
-                _finish(client, job, run, earlier)
-                return
+        if has_ended and job.project and _fetch_undelivered(client, job, run, earlier.job):
+            return
         after = earlier.newest
         joins_running_job = has_own_worker and not has_ended
     try:
-        client.submit(job, job_id, name=name)
+        _submit(client, job, job_id, run, is_active=earlier is not None and not has_ended)
         if detach:
-            log.warning("job %s is submitted; `paramserver logs` shows its output", client.output(job_id).job.name)
+            name = client.output(job_id).job.name
+            log.warning(
+                "job %s is submitted. `paramserver logs %s --server %s` shows its output, and the same command without "
+                "--detach fetches its files",
+                name,
+                shlex.quote(name),
+                client.address,
+            )
             return
-        reply = _follow(client, job, job_id, after)
+        reply, last_error = _follow(client, job, job_id, run, after)
     except KeyboardInterrupt as error:
         is_stopped = not joins_running_job and (has_own_worker or not isinstance(error, Terminated))
         if is_stopped:
@@ -129,18 +137,37 @@ def run_script(
                 client.stop("interrupted", interrupt=True)
         error.add_note("the same command continues from the saved state" if is_stopped else "the job continues")
         raise
-    _finish(client, job, run, reply)
+    _finish(client, job, run, reply, last_error)
 
 
-def _fetch_earlier(client: ControlClient, earlier: pb.JobSummary, run: Path) -> None:
-    """Fetch what the job has returned with another version of the project, before its next attempt replaces that."""
-    # Damaged files could never be fetched, so they must not block the job.
-    with suppress(ProtocolError):
-        if fetched := fetch_into_run(client, earlier.job_id, run):
-            log.warning("the project has changed since job %s last ran. In that run, %s", earlier.name, fetched)
+def _submit(client: ControlClient, job: Job, job_id: str, run: Path, is_active: bool = False) -> None:
+    """Submit a job with its project and, unless it is waiting or running already, with its earlier files."""
+    assert job.script is not None
+    client.send_files(job, job_id)
+    if job.archive and not is_active:
+        send_earlier_results(client, job_id, unpack(job.archive).version, run, bool(job.script.continue_from))
+    # The project has been sent.
+    client.submit(job.with_archive(job.project, b""), job_id, name=job.script.name)
 
 
-def _finish(client: ControlClient, job: Job, run: Path, end: pb.ReadOutputResponse) -> None:
+def _fetch_undelivered(client: ControlClient, job: Job, run: Path, earlier: pb.JobSummary) -> bool:
+    """Fetch the files of the job's last attempt before the next one replaces them. Return whether that was all."""
+    if (unfetched := unfetched_results(client, earlier.job_id)) is None:
+        return False
+    try:
+        fetched = fetch_into_run(client, earlier.job_id, run)
+    except ProtocolError as error:
+        log.warning("%s. The job runs again", error)
+        return False
+    if earlier.state == pb.JOB_STATE_DONE and unfetched.project == unpack(job.archive).version:
+        log.warning("job %s has already finished; `paramserver logs` shows its output", earlier.name)
+        log.warning("%s", fetched)
+        return True
+    log.warning("job %s has run before, and %s", earlier.name, fetched)
+    return False
+
+
+def _finish(client: ControlClient, job: Job, run: Path, end: pb.ReadOutputResponse, last_error: str) -> None:
     """Fetch the files of a job that has ended, say where they are, and raise unless it is done."""
     state = enum_name(pb.JobState, end.job.state)
     reason = printable(end.job.reason)
@@ -150,6 +177,8 @@ def _finish(client: ControlClient, job: Job, run: Path, end: pb.ReadOutputRespon
         return
     if not end.exit_status:
         raise JobFailed(f"the job was stopped: {reason}" if state == "stopped" else reason)
+    if job.project:
+        reason += _earlier_file_hint(run, last_error)
     try:
         # A script that failed before `join` has returned nothing, so skip the files of an earlier attempt.
         if job.project and (fetched := fetch_into_run(client, end.job.job_id, run, unless_fetched=True)):
@@ -157,6 +186,19 @@ def _finish(client: ControlClient, job: Job, run: Path, end: pb.ReadOutputRespon
     except ParamserverError as error:
         reason += f"; {error}"
     raise ScriptFailed(reason, end.exit_status)
+
+
+def _earlier_file_hint(run: Path, error: str) -> str:
+    """Return a remark to append if the script has missed a file that it wrote with another version of the project."""
+    missed = re.search(r"No such file or directory: '([^'\\]+)'$", error.rstrip())
+    if missed is None or not is_returnable(name := missed[1]):
+        return ""
+    if not (folders := [folder for folder in sorted(run.glob("files-*")) if os.path.isfile(folder / name)]):
+        return ""
+    return (
+        f"; {name} is in {folders[0]}, but the script gets its earlier files only if the project is unchanged. Undo "
+        "the change, or start a new run with --name"
+    )
 
 
 def _look_up(client: ControlClient, job_id: str) -> pb.ReadOutputResponse | None:
@@ -187,10 +229,10 @@ def _choose_id(client: ControlClient, job: Job) -> str:
     return versioned_id
 
 
-def _follow(client: ControlClient, job: Job, job_id: str, after: int) -> pb.ReadOutputResponse:
-    """Show the output of a job, and return the reply that says how it has ended."""
-    assert job.script is not None
+def _follow(client: ControlClient, job: Job, job_id: str, run: Path, after: int) -> tuple[pb.ReadOutputResponse, str]:
+    """Show the output of a job. Return the reply that says how it has ended, and the end of its stderr."""
     has_waited = False
+    stderr = ""
     # Decode incrementally, because a piece may end in the middle of a multi-byte character.
     decoders = defaultdict[int, codecs.IncrementalDecoder](lambda: codecs.getincrementaldecoder("utf-8")("replace"))
     while True:
@@ -199,18 +241,20 @@ def _follow(client: ControlClient, job: Job, job_id: str, after: int) -> pb.Read
             reply = client.output(job_id, after)
         except JobLost:
             log.warning("the server has lost the job, and gets it again")
-            client.submit(job, job_id, name=job.script.name)
+            _submit(client, job, job_id, run)
             after = 0
             continue
         for piece in reply.output:
             after = piece.number
-            _show(piece, printable_output(decoders[piece.stream].decode(piece.data)))
+            _show(piece, text := printable_output(decoders[piece.stream].decode(piece.data)))
+            if piece.stream == pb.Output.STREAM_STDERR:
+                stderr = (stderr + text)[-_STDERR_CHARS:]
         if reply.job.state == pb.JOB_STATE_WAITING and not has_waited:
             has_waited = True
             log.warning("job %s waits for its turn: %s", reply.job.name, client.status(job_id).reason)
         if not reply.output:
             if enum_name(pb.JobState, reply.job.state) in FINAL_STATES:
-                return reply
+                return reply, stderr
             time.sleep(_POLL_INTERVAL_S)
 
 

@@ -3,7 +3,7 @@
 CACHE/paramserver/projects/<hash of the job id>-<number>/
     lock        held while a worker uses the folder; a second worker on this machine takes the next number
     given.json  the size and time of each file that the job did not write, the missing files, the project's version
-    main        empty; exists if the job's last main process ran here
+    main.json   exists if the job's last main process ran here, and its files have not been returned; see `MainRecord`
     files/      the project, links to what only the worker's base has, and what the job writes
 """
 
@@ -20,12 +20,12 @@ from contextlib import suppress
 from importlib.machinery import all_suffixes
 from itertools import accumulate, count, islice
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 import grpc
 
-from paramserver.models.files.archive import Archive, is_sendable_path, join_archive_chunks, unpack
-from paramserver.models.files.returned_files import FileChanged, ReturnedFiles, is_returnable, stream_files
+from paramserver.models.files.archive import Archive, join_archive_chunks, unpack
+from paramserver.models.files.returned_files import FileChanged, ReturnedFiles, is_returnable, send_stream, stream_files
 from paramserver.system import disk
 from paramserver.system.new_files import atomically, write_text
 from paramserver.system.owners import is_own_folder
@@ -54,6 +54,14 @@ _UPLOAD_ATTEMPTS = 3
 _locks: dict[Path, BinaryIO] = {}
 
 
+class MainRecord(NamedTuple):
+    """The main process whose files are in a folder."""
+
+    process: str
+    #: Whether it has ended with status 0, so that only the upload is missing.
+    is_finished: bool = False
+
+
 def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
     """Fetch the files of the running job, and return their folder. Files that this job has written earlier are kept.
 
@@ -73,6 +81,8 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
         if _read_manifest(folder).get("project") != project.version:
             # The user may have edited a file that the job has changed too.
             kept -= project.files.keys()
+            if (main := read_main(folder)) is not None:
+                record_main(folder, main._replace(is_finished=False))
         # Record the results first, so that if this process is killed, its successor can tell them from project files.
         write_text(folder.with_name("given.json"), json.dumps({"kept": [*kept], "project": project.version}))
         for name in _stat_files(folder).keys() - kept:
@@ -95,17 +105,18 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
 
 def _restore_returned(server: Server, job_id: str, folder: Path, project: str) -> None:
     """Fetch what the job has returned before, because a finished script runs its last lines again and may read it."""
+    has_newer_files = read_main(folder) is not None
 
     def is_wanted(name: str) -> bool:
         # Any worker's key may have sent these files, so leave out what Python would import or find as a package.
         lower = name.casefold()
         is_code = lower.endswith(tuple(all_suffixes())) or "-info/" in lower
-        return is_sendable_path(name) and not is_code and not (folder / name).exists()
+        return not is_code and not (has_newer_files and (folder / name).exists())
 
     def restore(service: Any) -> None:
         replies = service.ReadFiles(pb.ReadFilesRequest(job_id=job_id, returned=True))
         files = ReturnedFiles(reply.payload for reply in replies)
-        # With another project, the files could be stale, and the user would have no way to delete them.
+        # With another project, the files would be those of another experiment.
         if files.summary is not None and files.summary.project == project:
             files.write(folder, is_wanted)
 
@@ -130,21 +141,26 @@ def missing_file_hint(folder: Path, error: str) -> str:
     return ""
 
 
-def has_main_files(folder: Path) -> bool:
-    """Return whether the job's last main process ran in this folder, and its files have not been returned."""
-    return folder.with_name("main").exists()
+def read_main(folder: Path) -> MainRecord | None:
+    """Return the main process whose files wait in this folder; None if there is none."""
+    with suppress(OSError, ValueError, TypeError):
+        return MainRecord(*json.loads(folder.with_name("main.json").read_bytes()))
+    return None
 
 
-def record_main(folder: Path, is_here: bool) -> str:
-    """Record where the main process runs. Return a notice for the job's owner if it has left files behind here."""
+def record_main(folder: Path, main: MainRecord | None) -> None:
+    """Record the main process for later attempts, or that there is none here. Errors are ignored."""
     with suppress(OSError):
-        if is_here:
-            folder.with_name("main").touch()
+        if main is None:
+            folder.with_name("main.json").unlink()
         else:
-            folder.with_name("main").unlink()
-    if is_here or not (written := _written_files(folder)):
-        return ""
-    return f"the main process has moved to another worker, so these files will not come back: {_where(folder, written)}"
+            write_text(folder.with_name("main.json"), json.dumps(main))
+
+
+def written_files_text(folder: Path) -> str:
+    """Return the files that the job has written and their place, for a message; empty if there are none."""
+    names = sorted(_written_files(folder))
+    return f"{list_names(names)} on {socket.gethostname()} in {folder}" if names else ""
 
 
 def return_files(server: Server, job_id: str, folder: Path) -> str:
@@ -168,11 +184,11 @@ def return_files(server: Server, job_id: str, folder: Path) -> str:
     except (ParamserverError, OSError) as error:
         return (
             f"the script's files have not come back: {error}. Once that is fixed, run the same command again. "
-            f"The files are kept: {_where(folder, _written_files(folder))}"
+            f"The files are kept: {written_files_text(folder)}"
         )
+    record_main(folder, None)
     for name in sent:
         (folder / name).unlink(missing_ok=True)
-    folder.with_name("main").unlink(missing_ok=True)
     return ""
 
 
@@ -180,27 +196,14 @@ def _upload(server: Server, job_id: str, folder: Path) -> Collection[str]:
     """Send the written files, and return their names. Even no files replace those of an earlier attempt."""
     files = _files_to_return(folder)
     sizes = {name: files[name][0] for name in sorted(files)}
-    # gRPC would log an error in the requests, and raise one that does not name it.
-    errors: list[OSError] = []
 
-    def requests() -> Iterator[pb.WriteResultsRequest]:
-        try:
-            for chunk in stream_files(folder, sizes, _read_manifest(folder).get("project", "")):
-                yield pb.WriteResultsRequest(job_id=job_id, payload=chunk)
-            now = _stat_files(folder)
-            if changed := [name for name, version in files.items() if now.get(name) != version]:
-                raise FileChanged(f"{changed[0]} is still being written")
-        except OSError as error:
-            errors.append(error)
-        else:
-            yield pb.WriteResultsRequest(job_id=job_id, last=True)
+    def chunks() -> Iterator[bytes]:
+        yield from stream_files(folder, sizes, _read_manifest(folder)["project"])
+        now = _stat_files(folder)
+        if changed := [name for name, version in files.items() if now.get(name) != version]:
+            raise FileChanged(f"{changed[0]} is still being written")
 
-    try:
-        _call(server, lambda service: service.WriteResults(requests()))
-    except ParamserverError:
-        if errors:
-            raise errors[0] from None
-        raise
+    _call(server, lambda service: send_stream(service.WriteResults, pb.WriteResultsRequest(job_id=job_id), chunks()))
     return sizes
 
 
@@ -220,15 +223,11 @@ def close_project(folder: Path) -> str:
     Returns:
         A notice for the job's owner that says which files stay; empty if none do.
     """
-    if not (left := _written_files(folder)):
+    if not (left := written_files_text(folder)):
         shutil.rmtree(folder, ignore_errors=True)
     if (lock := _locks.pop(folder, None)) is not None:
         lock.close()
-    return f"the job has left {_where(folder, left)}" if left else ""
-
-
-def _where(folder: Path, names: Collection[str]) -> str:
-    return f"{list_names(sorted(names))} on {socket.gethostname()} in {folder}"
+    return f"the job has left {left}" if left else ""
 
 
 def _call(server: Server, method: Callable[[Any], T]) -> T:

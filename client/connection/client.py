@@ -28,7 +28,7 @@ from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.connection.updates import Update, as_update
 from paramserver.client.project import with_project
 from paramserver.models.files.archive import archive_chunks, join_archive_chunks
-from paramserver.models.files.returned_files import ReturnedFiles
+from paramserver.models.files.returned_files import ReturnedFiles, send_stream
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.snapshots.repartition import repartition
@@ -308,6 +308,12 @@ class ControlClient:
                 return read(stream)
 
         return retry.call(attempt)
+
+    def send_earlier_results(self, job_id: str, chunks: Callable[[], Iterator[bytes]]) -> None:
+        """Send back the files that a job has returned, for its next attempt. Call `send_files` first."""
+        first = pb.WriteResultsRequest(job_id=job_id, is_earlier=True)
+        limit_unsent(port_of(self.address))
+        self._retry(self.absent_s).call(lambda _: send_stream(self._files.WriteResults, first, chunks()))
 
     def mark_fetched(self, job: str) -> None:
         """Tell the server that the files that a job has returned are on this machine's disk."""

@@ -293,8 +293,8 @@ class JobManager(WorkerHost):
         if hint := did_you_mean(job_id[:40], names[-100:]):
             raise JobLost(f"the server does not know job {job_id}{hint} `paramserver jobs` lists all jobs")
         raise JobLost(
-            f"the server does not know job {job_id}: it may have been started without the state directory (--state) of "
-            "that job. `paramserver jobs` lists the jobs that it knows"
+            f"the server does not know job {job_id}: the job was deleted, or the server was started without its state "
+            "directory (--state). `paramserver jobs` lists the jobs that it knows"
         )
 
     @property

@@ -6,6 +6,7 @@ All limits are per key, so one user's jobs cannot evict another user's. The numb
 from __future__ import annotations
 
 import logging
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
@@ -111,14 +112,16 @@ class Quotas:
             )
         self._check_room(key, nbytes, "the files of the job", _size(files))
 
-    def check_returned(self, owner: str, sender: str, nbytes: int) -> None:
-        """Check that a job can return this many bytes; raise `Busy` if it is too much for the owner or the sender."""
+    def returned_limit(self, owner: str, sender: str, job_id: str) -> tuple[str, float]:
+        """Return the key whose quota applies to the files that a job returns, and how many bytes they may have."""
         key = sender if owner == ROOT else owner
-        if key != ROOT and nbytes > self.quota:
-            raise Busy(
-                f"the key {key} may return at most {self.quota / 1e9:g} GB for one job: write less, or ask for a "
-                "higher `serve --quota`"
-            )
+        if key == ROOT:
+            return key, math.inf
+        if self.retention_by_job.get(job_id):
+            return key, self.quota
+        # The files of all jobs that are about to be submitted share one quota.
+        kept = (each for each in self._jobs.records if self.retention_by_job.get(each.job_id))
+        return key, max(0.0, self.quota - _size(self._files.unclaimed(kept, key)))
 
     def check_waiting(self, record: JobRecord, nbytes: int) -> None:
         """Check that a job can wait, with snapshots of `nbytes`; raise `Busy` if it cannot."""

@@ -15,7 +15,7 @@ from paramserver.server.storage.job_files import Upload, write_archive
 from paramserver.system.new_files import PRIVATE_MODE
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
-from paramserver.wire.errors import NotAllowed, NotReady, NotSaved, RequestError, StateError
+from paramserver.wire.errors import Busy, NotAllowed, NotReady, NotSaved, RequestError, StateError
 from paramserver.wire.job.file_names import MAX_PROJECT_BYTES
 from paramserver.wire.security.ownership import KeyIdentity
 
@@ -57,26 +57,36 @@ class FileService(rpc.FileServiceServicer):
     async def WriteResults(
         self, requests: AsyncIterator[pb.WriteResultsRequest], context: Context
     ) -> pb.WriteResultsResponse:
-        """Store the files that the running job has written. They go to the disk as they arrive."""
-        jobs = self._jobs
+        """Store the files that a job has written. They go to the disk as they arrive."""
         key = identity_of(context)
         messages = aiter(requests)
         meter = meter_of(context)
         async with AbortOnError(context), self._upload_slots[key.name]:
-            message = _require(await next_message(messages, meter))
-            job_id = message.job_id
-            owner = self._owner_of_running_job(job_id, key)
-            with _as_not_saved(), Upload(jobs.files.path(owner, job_id, "returned")) as upload:
+            first = message = _require(await next_message(messages, meter))
+            job_id = self._jobs.job_list.id_of(first.job_id)
+            find_owner = self._owner_of_earlier_files if first.is_earlier else self._owner_of_running_job
+            if (owner := find_owner(job_id, key)) is None:
+                return pb.WriteResultsResponse()
+            limit_key, max_bytes = self._jobs.quotas.returned_limit(owner, key.name, job_id)
+            with _as_not_saved(), Upload(self._jobs.files.path(owner, job_id, "returned")) as upload:
                 while True:
-                    jobs.quotas.check_returned(owner, key.name, upload.nbytes + len(message.payload))
+                    if upload.nbytes + len(message.payload) > max_bytes:
+                        raise Busy(
+                            f"the key {limit_key} has room for at most {max_bytes / 1e6:,.1f} MB of a job's files: "
+                            "write less, or ask for a higher `serve --quota`"
+                        )
                     await run_to_completion(asyncio.to_thread(upload.write, message.payload))
                     if message.last:
                         break
                     message = _require(await next_message(messages, meter))
                 await run_to_completion(asyncio.to_thread(upload.sync))
-                self._owner_of_running_job(job_id, key)
-                jobs.files.path(owner, job_id, "fetched").unlink(missing_ok=True)
-                upload.commit()
+                # Check again, because the job may have begun or ended during the upload.
+                if find_owner(job_id, key) == owner:
+                    mark = self._jobs.files.path(owner, job_id, "fetched")
+                    mark.unlink(missing_ok=True)
+                    upload.commit()
+                    if first.is_earlier:
+                        mark.touch(PRIVATE_MODE)
         return pb.WriteResultsResponse()
 
     def _owner_of_running_job(self, job_id: str, key: KeyIdentity) -> str:
@@ -84,6 +94,20 @@ class FileService(rpc.FileServiceServicer):
         if record is None or not self._is_running(job_id):
             raise NotAllowed(f"job {job_id} is not running, so it cannot return files")
         return record.key
+
+    def _owner_of_earlier_files(self, job_id: str, key: KeyIdentity) -> str | None:
+        """Return the key that a job will belong to; None if the job keeps the returned files that it has."""
+        jobs = self._jobs
+        record = jobs.job_list.check_write_access(job_id, key)
+        owner = key.name if record is None else record.key
+        project, returned, fetched = (
+            jobs.files.path(owner, job_id, kind) for kind in ("project", "returned", "fetched")
+        )
+        if not project.exists():
+            raise NotAllowed(f"the server has no project of job {job_id}: send that first")
+        # The server of `launch` forgets its job between commands, so its client could not look for these files.
+        is_undelivered = record is None and returned.exists() and not fetched.exists()
+        return None if is_undelivered or self._is_running(job_id) or jobs.job_list.is_waiting(job_id) else owner
 
     async def ReadFiles(self, request: pb.ReadFilesRequest, context: Context) -> AsyncIterator[pb.ReadFilesResponse]:
         """Stream the project or the returned files to the job's owner, or to a worker while the job is running."""

@@ -22,10 +22,11 @@ from paramserver.wire.errors import NotAllowed, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.worker import project
 from paramserver.worker.project import (
+    MainRecord,
     close_project,
-    has_main_files,
     missing_file_hint,
     open_project,
+    read_main,
     record_main,
     return_files,
 )
@@ -194,16 +195,23 @@ def test_a_file_that_changes_during_the_upload_is_sent_again(
     assert content(cluster.folder / "out") == {"model.pt": "half and half"}
 
 
-def test_a_worker_remembers_the_main_process_and_names_the_files_that_it_leaves(cluster: Cluster, job: Job) -> None:
+def test_a_finished_main_process_counts_only_for_the_same_project(cluster: Cluster, job: Job) -> None:
     address, base = cluster.server().address, cluster.folder / "none"
-    with Client(address) as client:
-        client.submit(job, "job")
-    write(folder := open_project(address, "job", job, base), {"best.pt": ""})
-    assert record_main(folder, is_here=True) == ""
-    close_project(folder)
-    assert has_main_files(open_project(address, "job", job, base))
-    assert "will not come back: best.pt on " in record_main(folder, is_here=False)
-    assert not has_main_files(folder)
+
+    def attempt() -> Path:
+        script = with_project(script_job(str(job.folder / "model.py")))
+        with Client(address) as client:
+            client.submit(script, "job")
+            folder = open_project(address, "job", script, base)
+            write(folder, {"best.pt": ""})
+            close_project(folder)
+            client.stop()
+        return folder
+
+    record_main(attempt(), MainRecord("w/0", is_finished=True))
+    assert read_main(attempt()) == MainRecord("w/0", is_finished=True)
+    write(job.folder, {"settings/net.yaml": "edited"})
+    assert read_main(attempt()) == MainRecord("w/0", is_finished=False)
 
 
 def test_returned_files_are_restored_only_for_the_same_project(cluster: Cluster, job: Job) -> None:

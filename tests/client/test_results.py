@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import resource
+import shutil
+import signal
 from pathlib import Path
 
 import pytest
@@ -11,7 +13,7 @@ import pytest
 from paramserver import Client
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
-from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, signal_family, until
 from tests.support.processes.forked import Process
 from tests.support.projects import write
 
@@ -64,8 +66,8 @@ def names(folder: Path) -> set[str]:
 
 
 def folder_in(cluster: Cluster, line: str) -> Path:
-    assert line.startswith("paramserver: the script has written "), line
-    return cluster.folder / line.rpartition(" to ")[2]
+    assert line.startswith("paramserver: the script's files ("), line
+    return cluster.folder / line.rpartition(" are in ")[2]
 
 
 def test_each_job_gets_its_own_folder_and_the_project_stays_as_it_is(
@@ -86,11 +88,20 @@ def test_each_job_gets_its_own_folder_and_the_project_stays_as_it_is(
     assert (first / "results.log").read_text() == "experiment\n" * 2
     assert (first / "model.pt").read_bytes() == model
 
+    # It also finds what the user has added, even if the server has lost the job.
+    write(first, {"results.log": "my note\n"})
+    assert cluster.run("cli", "delete", "train.py", "--server", team.control.address)[0] == 0
+    assert team.launch("train.py") == (0, line)
+    assert (first / "results.log").read_text() == "my note\nexperiment\n"
+
     write(team.project, {"settings.yaml": "edited"})
     second = folder_in(cluster, team.launch("train.py")[1])
     assert second != first
     assert (first / "model.pt").read_bytes() == model != (second / "model.pt").read_bytes()
     assert (team.project / "runs/train/files").resolve() == second
+    (team.project / "settings.yaml").unlink()
+    assert team.launch("train.py") == (0, line)
+    assert (first / "model.pt").read_bytes() == model
     # The folder can still become the run directory of the same script on this machine.
     assert cluster.run("cli", "launch", "--processes", "1", "train.py")[0] == 0, cluster.logs()
     assert names(second) == WRITTEN
@@ -134,7 +145,48 @@ def test_files_that_the_server_cannot_save_fail_the_job_and_come_from_their_work
     resource.prlimit(team.control.process.pid, resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY,) * 2)
     status, line = team.launch(team.script)
     assert (status, (folder_in(cluster, line) / "model.pt").read_bytes()) == (0, model)
+    assert (folder_in(cluster, line) / "results.log").read_text() == "experiment\n"
     assert not kept.exists()
+
+
+def test_a_worker_that_is_killed_before_its_upload_ends_returns_the_files_without_running_the_script_again(
+    cluster: Cluster,
+) -> None:
+    team = Team(cluster)
+    write(team.project, {"train.py": SCRIPT + "open('model.pt', 'ab').truncate(300_000_000)"})
+    worker = team.start_worker()
+    launch = cluster.start("cli", "launch", "--server", team.control.address, team.script)
+    until(lambda: [*cluster.folder.glob("state/files/.*returned*")], "the upload")
+    signal_family(worker, signal.SIGKILL)
+    team.start_worker("restarted")
+    assert launch.wait(DEADLINE_S) == 0, cluster.logs()
+    assert (cluster.folder / "runs/train/files/results.log").read_text() == "experiment\n"
+    assert "stay behind" not in cluster.logs()
+
+
+def test_a_script_that_misses_an_earlier_file_is_told_where_it_is_and_gets_it_with_continue_from(
+    cluster: Cluster,
+) -> None:
+    team = Team(cluster)
+    team.start_worker()
+    first = folder_in(cluster, team.launch(team.script)[1])
+    write(team.project, {"train.py": "open('copy.pt', 'wb').write(open('model.pt', 'rb').read())"})
+    status, line = team.launch(team.script)
+    assert (status, f"model.pt is in {first.relative_to(cluster.folder)}, but" in line) == (1, True), line
+    # The cluster refuses tracebacks in its logs.
+    (cluster.folder / "3-cli.log").unlink()
+    second = folder_in(cluster, team.launch("--continue-from", "0123456789ab", team.script)[1])
+    assert (second / "copy.pt").read_bytes() == (first / "model.pt").read_bytes()
+
+
+def test_damaged_files_do_not_block_the_same_command(cluster: Cluster) -> None:
+    team = Team(cluster)
+    team.start_worker()
+    assert team.launch("--detach", team.script)[0] == 0
+    until(lambda: team.control.status().state == "done", "the end of the job")
+    os.truncate(*cluster.folder.glob("state/files/*.returned"), 10**6)
+    status, line = team.launch(team.script)
+    assert (status, (folder_in(cluster, line) / "model.pt").stat().st_size) == (0, 3_000_000)
 
 
 def test_the_quota_limits_the_files_of_a_named_key(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,7 +195,7 @@ def test_the_quota_limits_the_files_of_a_named_key(cluster: Cluster, monkeypatch
     key = KeyServiceStub(team.control.channel).AddKey(pb.AddKeyRequest(name="alice", role="member")).key
     monkeypatch.setenv("PARAMSERVER_KEY", key)
     status, line = team.launch(team.script)
-    assert (status, "the key alice may return at most 0.002 GB for one job" in line) == (1, True), line
+    assert (status, "the key alice has room for at most 2.0 MB" in line) == (1, True), line
 
 
 def test_export_writes_only_to_an_empty_folder_and_says_if_the_files_were_deleted(cluster: Cluster) -> None:
@@ -179,13 +231,29 @@ def test_a_run_with_hosts_keeps_its_files_for_the_same_command(
     assert status == 0, text
     folder = folder_in(cluster, text.splitlines()[-1])
     model = (folder / "model.pt").read_bytes()
-    for file in project.glob("runs/train/state/files/*"):
-        # The server removes files of unknown jobs after some minutes.
-        os.utime(file, (0, 0))
+    assert not (project / "runs/train/state/files").exists()
     assert cluster.run("cli", *words)[0] == 0
     assert (folder / "model.pt").read_bytes() == model
     assert (project / "train.py").read_text() == SCRIPT
     assert not (project / "model.pt").exists()
+
+
+def test_a_run_with_hosts_keeps_the_files_that_could_not_be_written(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(project := cluster.folder / "project", {"train.py": SCRIPT})
+    monkeypatch.setattr(cluster, "folder", project)
+    words = "launch", "--hosts", "localhost", "--processes", "1", "train.py"
+    folder = folder_in(cluster, cluster.run("cli", *words)[1].splitlines()[-1])
+    shutil.rmtree(folder)
+    folder.touch()
+    assert cluster.run("cli", *words)[0] == 2
+    folder.unlink()
+    for file in project.glob("runs/train/state/files/*"):
+        # The server removes files of unknown jobs after some minutes.
+        os.utime(file, (0, 0))
+    assert cluster.run("cli", *words)[0] == 0
+    assert (folder / "results.log").read_text() == "experiment\n" * 2
 
 
 def test_a_worker_without_accept_code_runs_no_script(cluster: Cluster) -> None:

@@ -304,7 +304,7 @@ def test_a_large_file_comes_back_after_an_interruption_without_passing_through_m
         return not clone.run("docker compose ps --quiet client")
 
     wait_until(has_ended, "the client ends")
-    assert "model.pt to runs/large/files-" in clone.run("docker compose logs --tail 1 client")
+    assert "model.pt) are in runs/large/files-" in clone.run("docker compose logs --tail 1 client")
     run = clone.folder / "runs/large"
     with returned_file(run, "model.pt").open("rb") as file:
         assert hashlib.file_digest(file, "sha256").hexdigest() == returned_file(run, "digest").read_text()

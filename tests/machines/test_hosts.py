@@ -296,7 +296,7 @@ def test_a_large_file_comes_back_after_a_full_disk(machines: list[Machine], tmp_
     attempts = (
         ("size=500m", 1, "the server cannot save the files of the job: No space left on device"),
         ("remount,size=1500m", 2, "No space left on device. The server still has them"),
-        ("remount,size=2500m", 0, "the script has written model.pt to runs/large/files-"),
+        ("remount,size=2500m", 0, "the script's files (model.pt) are in runs/large/files-"),
     )
     for options, status, last_line in attempts:
         assert machines[0].start(["mount", "-t", "tmpfs", "-o", options, "none", "project/runs"]).wait() == 0

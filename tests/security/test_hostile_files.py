@@ -126,7 +126,7 @@ def test_a_job_with_a_hostile_archive_fails_and_the_worker_takes_the_next_one(
 
 def test_returned_code_reaches_neither_the_project_nor_another_worker(cluster: Cluster) -> None:
     control, job = cluster.server(), with_project(script_job("train.py"))
-    code = "train.py", "torch.py", "numpy/__init__.pyc", "x.dist-info/entry_points.txt", ".env"
+    code = "train.py", "torch.py", "numpy/__init__.pyc", "x.dist-info/entry_points.txt"
     planted = returned(dict.fromkeys([*code, "job.json", "best.pt"], b"planted"), unpack(job.archive).version)
     with Client(control.address) as client:
         client.submit(job, "job")

@@ -22,12 +22,14 @@ from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import NOTICE_PREFIX
 from paramserver.worker.project import (
+    MainRecord,
     close_project,
-    has_main_files,
     missing_file_hint,
     open_project,
+    read_main,
     record_main,
     return_files,
+    written_files_text,
 )
 from paramserver.worker.supervision.context import WorkerContext, in_background
 from paramserver.worker.supervision.own_copy import why_refused
@@ -160,8 +162,10 @@ class Script:
         self._is_closed = False
         #: Why the main process's files could not be returned; usually empty.
         self._upload_error = ""
-        #: Whether the folder has the files of the last main process, which may have run in an earlier attempt.
-        self._has_main_files = False
+        #: The main process whose files are in the folder. It may have run in an earlier attempt or worker.
+        self._main_here: MainRecord | None = None
+        #: If that process had finished and only its files are returned now: the name under which it is reported.
+        self._finished_id = ""
         options = context.options
         if options.site or options.shards:
             self._refusal = "a worker with --site or --shards runs no scripts: start another one without this option"
@@ -187,6 +191,9 @@ class Script:
         """Describe the processes, except any that the worker terminated: their exit status is not the job's fault."""
         children = [child for child in self._children if child.alive or not self.is_ending]
         processes = [child.report(self._main_id, self._should_report_exit(child)) for child in children]
+        if self._finished_id and not self.is_ending:
+            status = 0 if self._is_closed else None
+            processes.append(pb.ProcessReport(name=self._finished_id, is_main=True, exit_status=status))
         for process in processes:
             if process.is_main and not process.exit_status:
                 process.error = self._upload_error
@@ -196,7 +203,7 @@ class Script:
             processes=processes,
             refusal=self._refusal,
             planned=self._planned_processes,
-            has_main_files=self._has_main_files,
+            has_main_files=self._main_here is not None,
         )
 
     def _should_report_exit(self, child: ScriptProcess) -> bool:
@@ -211,7 +218,8 @@ class Script:
         if self.is_ending:
             return
         if self._project_cleanup is not None or self._refusal:
-            if is_new_attempt or any(child.id in response.restart for child in self._children):
+            names = self._finished_id, *(child.id for child in self._children)
+            if is_new_attempt or any(name in response.restart for name in names):
                 # End this `Script`, so that the worker starts over with a new one.
                 self.end()
             return
@@ -234,12 +242,31 @@ class Script:
 
     def _follow_main(self) -> None:
         """Record whether the main process runs here. If it has moved away, tell the owner which files stay behind."""
-        if self._project_download is None or self._folder is None or not self._main_id:
+        folder = self._folder
+        here = self._main_here
+        if self._project_download is None or folder is None or self._main_id in ("", here and here.process):
             return
-        is_here = self._main_id.rpartition("/")[0] == self._context.options.name
-        if is_here != self._has_main_files:
-            self._has_main_files = is_here
-            self._context.notify(self.job_id, record_main(self._folder, is_here))
+        if any(child.id == self._main_id for child in self._children):
+            self._record_main(folder, MainRecord(self._main_id))
+        elif here is not None:
+            self._record_main(folder, None)
+            if files := written_files_text(folder):
+                self._context.notify(self.job_id, f"the main process has moved, so these files stay behind: {files}")
+
+    def _record_main(self, folder: Path, main: MainRecord | None) -> None:
+        self._main_here = main
+        record_main(folder, main)
+
+    def _resume_upload(self) -> None:
+        """Return the files of a main process that has finished here before, instead of running the script again."""
+        here = self._main_here
+        if here is None or not here.is_finished or self._main_id not in ("", here.process):
+            return
+        # After a restart of the worker, the server still waits for the process under its old name.
+        self._finished_id = self._main_id or f"{self._context.options.name}/0#{os.urandom(4).hex()}"
+        self._context.notify(self.job_id, "the script has finished earlier, so only its files are returned now")
+        self._close_project(returns=True)
+        self._context.reports.send_soon()
 
     def end(self) -> None:
         """Ask the processes to end."""
@@ -257,7 +284,9 @@ class Script:
                 self._refusal = str(error)
             else:
                 self._folder = self._project_download.result()
-                self._has_main_files = has_main_files(self._folder)
+                self._main_here = read_main(self._folder)
+                if not self.is_ending:
+                    self._resume_upload()
         if self.is_ending:
             return self._wind_down()
         if self._folder is not None and self._project_cleanup is None and not self._refusal:
@@ -297,6 +326,8 @@ class Script:
         if main is not None and main.ended_at < math.inf and main.process.returncode >= 0:
             others_have_ended = all(child.ended_at < math.inf for child in self._children)
             if others_have_ended or main.process.returncode or time.monotonic() > main.ended_at + _OTHERS_GRACE_S:
+                if self._project_download is not None:
+                    self._record_main(folder, MainRecord(main.id, is_finished=main.process.returncode == 0))
                 self._close_project(returns=True)
 
     def _close_project(self, returns: bool) -> None:

@@ -84,14 +84,16 @@ class WriteProjectResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class WriteResultsRequest(_message.Message):
-    __slots__ = ("job_id", "last", "payload")
+    __slots__ = ("job_id", "last", "is_earlier", "payload")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
+    IS_EARLIER_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     last: bool
+    is_earlier: bool
     payload: bytes
-    def __init__(self, job_id: _Optional[str] = ..., last: bool = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., last: bool = ..., is_earlier: bool = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class WriteResultsResponse(_message.Message):
     __slots__ = ()

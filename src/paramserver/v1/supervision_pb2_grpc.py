@@ -154,6 +154,7 @@ class FileServiceServicer(object):
 
     def WriteResults(self, request_iterator, context):
         """A worker sends the files that the running job has written. They replace those of an earlier attempt.
+        With `is_earlier`, a client sends them back after WriteProject, so that the next attempt begins with them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -62,6 +62,8 @@ GOOD = returned({"ok": b"right", "x": b"right"})
 HOSTILE = {
     **{ascii(name): returned({"ok": b"", name: b""}) for name in BAD_NAMES},
     "deep": returned({"ok": b"", "a/" * 100 + "x": b""}),
+    "twice": GOOD.replace(b'"x"', b'"ok"'),
+    "file and folder": returned({"ok": b"", "ok/a/x": b""}),
     "cut off": GOOD[:-1],
     "longer": GOOD + b"\n",
     "changed": GOOD[:-5] + b"T" + GOOD[-4:],

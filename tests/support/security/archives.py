@@ -61,7 +61,11 @@ HOSTILE = {
 
 def returned(files: Mapping[str, bytes], /, project: str = "", **claims: object) -> bytes:
     """Return a stream of returned files, written without the package's code, with `claims` in its summary."""
-    summary = {"project": project, "files": len(files), "bytes": sum(map(len, files.values()))} | claims
+    summary = {
+        "project": project,
+        "files": len(files),
+        "bytes": sum(map(len, files.values())),
+    } | claims
     lines = [json.dumps(summary).encode() + b"\n"]
     for name, content in files.items():
         lines += [json.dumps([name, len(content)]).encode(), b"\n", content, struct.pack("<I", zlib.crc32(content))]

@@ -17,7 +17,7 @@ from tests.support.processes.cluster import subprocess_env
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
-from paramserver.torch import load  # noqa: E402
+from paramserver.torch import Model, load  # noqa: E402
 
 SCRIPT = f"""{PACE}
 import sys, torch
@@ -116,5 +116,6 @@ def test_an_unfinished_run_gives_the_module_so_far(tmp_path: Path) -> None:
     ps.train(expected, DATA, loss=torch.nn.MSELoss(), steps=found[0], workers=0)
     torch.testing.assert_close(load(tmp_path, trust=True).state_dict(), expected.state_dict(), rtol=0, atol=0)
     # A snapshot lacks the frozen layer, which a new module could have with other values.
-    with pytest.raises(ps.ModelError, match=r"lack 0\.weight"):
-        load(tmp_path, module)
+    for model in (module, Model(module, torch.nn.MSELoss())):
+        with pytest.raises(ps.ModelError, match=r"lack 0\.weight"):
+            load(tmp_path, model)

@@ -78,6 +78,15 @@ def test_an_object_stays_as_it_is_and_must_fit(tmp_path: Path) -> None:
         ps.load(tmp_path / "saved", passed)
 
 
+def test_other_layers_give_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    train(tmp_path, torch.nn.MSELoss())
+    ps.load(tmp_path / "saved", other := Net())
+    assert "print differently" not in caplog.text
+    other.norm.eps = 0.5
+    ps.load(tmp_path / "saved", other)
+    assert "the layers of this Net print differently" in caplog.text
+
+
 def test_a_loss_of_the_user_is_needed_only_to_evaluate(tmp_path: Path) -> None:
     output = train(tmp_path, own_loss)(X).detach()
     model = ps.load(tmp_path / "saved", Net)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import py_compile
+import runpy
 import shutil
 import subprocess
 import sys
@@ -89,7 +91,7 @@ def command(*words: str) -> int:
 
 @pytest.mark.parametrize("folder", sorted({*NAMED, *PICKLED}))
 def test_no_code_runs_without_permission(project: Path, folder: str) -> None:
-    with pytest.raises(ps.RequestError, match=r"model=Line\(…\)") as refusal:
+    with pytest.raises(ps.RequestError, match="model=Line") as refusal:
         ps.load(folder)
     assert ("--base" in str(refusal.value), "--trust" in str(refusal.value)) == (folder in NAMED, folder in PICKLED)
     assert command("predict", folder, "rows.csv") == command("evaluate", folder, "rows.csv") == 2
@@ -121,17 +123,54 @@ def test_trust_finds_the_code_after_the_project_has_moved(
     assert ps.load(project / folder, trust=True).predict(np.eye(2)) == EXPECTED
 
 
+def test_a_class_whose_arguments_are_not_saved_gives_a_warning(project: Path, caplog: pytest.LogCaptureFixture) -> None:
+    line = runpy.run_path(str(project / "line.py"))["Line"]
+    assert ps.load("saved/object", line).predict(np.eye(2)) == EXPECTED
+    assert not caplog.text
+    ps.load("saved/changed", line)
+    assert "Line gets its defaults" in caplog.text
+    ps.load("saved/named", line())
+    assert "this Line has factor=1.0, but the trained one had 2.0" in caplog.text
+
+
+def test_trust_uses_the_project_if_the_pickle_was_deleted(project: Path) -> None:
+    (file,) = project.glob("saved/object/*.pickle")
+    file.unlink()
+    assert ps.load("saved/object", trust=True).predict(np.eye(2)) == EXPECTED
+
+
+def test_a_variable_that_the_training_script_has_set_gives_a_warning(
+    project: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    model = MODEL.replace("self.factor * batch.x @", "SCALE * batch.x @") + "SCALE = 1.0\n"
+    main = "    SCALE = 0.5\n    __import__('paramserver').train(Line, 'rows.csv', steps=1, shards=1).save('own')\n"
+    write(project, {"own.py": f"{model}if __name__ == '__main__':\n{main}"})
+    subprocess.run([sys.executable, "own.py"], check=True)
+    ps.load("own", base=".")
+    assert "SCALE in own.py had another value during the training" in caplog.text
+
+
 def test_base_does_not_guess_an_object_that_its_options_do_not_create(project: Path) -> None:
-    with pytest.raises(ps.RequestError, match="which no file creates"):
+    with pytest.raises(ps.RequestError, match="cannot be rebuilt from a file"):
         ps.load("saved/changed", base=".")
     assert not (project / "ran").exists()
 
 
 @pytest.mark.parametrize(
-    "name", ["saved/named/theirs.py:Line", "saved.named.theirs:Line", "os:system", "../up.py:Line"]
+    "name",
+    [
+        "saved/named/theirs.py:Line",
+        "saved.named.theirs:Line",
+        "saved.named.compiled:Line",
+        "saved/named/link.py:Line",
+        "os:system",
+        "../up.py:Line",
+    ],
 )
 def test_base_permits_only_the_users_own_code(project: Path, name: str) -> None:
     write(project, {"saved/named/theirs.py": MODEL, "../up.py": MODEL})
+    py_compile.compile("line.py", "saved/named/compiled.pyc")
+    (project / "saved/named/link.py").symlink_to(project / "line.py")
     options = {"command": "touch ran"} if name == "os:system" else {}
     (project / "saved/named/code.json").write_text(json.dumps({"name": name, "options": options}))
     with pytest.raises(ps.ModelError, match=r"came with it|may not"):
@@ -155,7 +194,7 @@ def test_edited_code_gives_a_warning(project: Path, folder: str, caplog: pytest.
     assert "edited" not in caplog.text
     write(project, {"line.py": MODEL + "# edited"})
     ps.load(folder, base=".")
-    assert "line.py was edited since" in caplog.text
+    assert "line.py has been edited since" in caplog.text
 
 
 @pytest.mark.usefixtures("project")

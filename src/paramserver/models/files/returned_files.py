@@ -14,12 +14,13 @@ import json
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 from paramserver.models.loading.path_rules import casefolded_parts, path_hazard
 from paramserver.system import disk
 from paramserver.system.new_files import create
 from paramserver.system.temporary import TemporaryFolder
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
 
 CHUNK_BYTES = 1 << 20
@@ -66,6 +67,33 @@ def stream_files(folder: Path, sizes: Mapping[str, int], project: str) -> Iterat
                 yield bytes(chunk)
                 chunk.clear()
     yield bytes(chunk)
+
+
+def send_stream(call: Callable[[Any], object], first: pb.WriteResultsRequest, chunks: Iterable[bytes]) -> None:
+    """Pass the chunks of a stream to the RPC `WriteResults`. `first` names the job.
+
+    Raises:
+        OSError: if `chunks` raises it. The server then discards the stream.
+        grpc.RpcError: if the call fails.
+    """
+    # gRPC would log an error in the requests, and raise one that does not name it.
+    errors: list[OSError] = []
+
+    def requests() -> Iterator[pb.WriteResultsRequest]:
+        yield first
+        try:
+            for chunk in chunks:
+                yield pb.WriteResultsRequest(payload=chunk)
+        except OSError as error:
+            errors.append(error)
+        else:
+            yield pb.WriteResultsRequest(last=True)
+
+    try:
+        call(requests())
+    finally:
+        if errors:
+            raise errors[0]
 
 
 def _pieces_of(folder: Path, name: str, size: int) -> Iterator[bytes]:
@@ -118,8 +146,7 @@ class ReturnedFiles:
         with TemporaryFolder(folder) as temporary:
             for _ in range(self.summary.files):
                 name, size = self._read_entry(temporary, self.summary.bytes - done_bytes)
-                (temporary / name).parent.mkdir(parents=True, exist_ok=True)
-                with create(temporary / name) as file:
+                with _create(temporary, name) as file:
                     for piece in self._read_content(name, size):
                         file.write(piece)
                         done_bytes += len(piece)
@@ -133,8 +160,9 @@ class ReturnedFiles:
 
     def _read_summary(self) -> Summary:
         match self._read_line():
-            case {"project": str(project), "files": int(files), "bytes": int(total)} if _are_counts(files, total):
-                return Summary(project, files, total)
+            case {"project": str(project), "files": int(files), "bytes": int(total)}:
+                if 0 <= files < 2**63 and 0 <= total < 2**63:
+                    return Summary(project, files, total)
         raise _refusal("their summary is malformed")
 
     def _read_entry(self, folder: Path, max_bytes: int) -> tuple[str, int]:
@@ -178,8 +206,12 @@ class ReturnedFiles:
         return bool(chunk)
 
 
-def _are_counts(*numbers: int) -> bool:
-    return all(0 <= number < 2**63 for number in numbers)
+def _create(folder: Path, name: str) -> BinaryIO:
+    try:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        return create(folder / name)
+    except (FileExistsError, NotADirectoryError):
+        raise _refusal(f"{name!r:.200} clashes with another name, at least on this disk") from None
 
 
 def _is_plain_file(folder: Path, name: str) -> bool:

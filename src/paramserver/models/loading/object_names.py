@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import sys
+from argparse import Namespace
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -38,3 +40,16 @@ def options_that_create(instance: Any, given: Mapping[str, Any] | None = None) -
         if cloudpickle.dumps(vars(kind(**options))) == cloudpickle.dumps(state):
             return options
     return None
+
+
+def global_digests(kind: type) -> dict[str, str]:
+    """Return digests of the plain variables that the functions in a class's module read.
+
+    A script often sets these from its command line, and they then differ in a program that only imports it.
+    """
+    namespace = getattr(sys.modules.get(kind.__module__), "__dict__", {})
+    members = [each for owner in (namespace, *map(vars, kind.__mro__)) for each in owner.values()]
+    functions = [each for each in members if inspect.isfunction(each) and each.__globals__ is namespace]
+    names = sorted({name for function in functions for name in function.__code__.co_names} & namespace.keys())
+    plain = [name for name in names if isinstance(namespace[name], int | float | str | Namespace)]
+    return {name: hashlib.sha256(ascii(namespace[name]).encode()).hexdigest()[:12] for name in plain}

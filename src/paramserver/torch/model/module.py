@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 import random
+import re
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -117,6 +119,11 @@ class TorchModule(FrameworkModel):
         # Keep the original if copying fails, for example because an attribute holds a tensor with a gradient.
         with suppress(Exception):
             self._module, self._objective.loss = copy_without_rows((self._module, self._objective.loss), weights)
+
+    @property
+    def module(self) -> torch.nn.Module:
+        """The module, without the wrapper of `torch.compile`."""
+        return without_compiler(self._module)
 
     @property
     def averaged(self) -> list[str]:
@@ -378,13 +385,18 @@ class TorchModule(FrameworkModel):
         return torch.cat(outputs)
 
     def description(self) -> dict[str, Any]:
-        """Return the name and the arguments of the loss."""
-        return {"loss": describe_loss(self._objective.loss)}
+        """Return the name and the arguments of the loss, and a digest of the layers with their printed settings."""
+        layers = [
+            (name, type(layer).__name__ if name else "", re.sub("0x[0-9a-fA-F]+", "", layer.extra_repr()))
+            for name, layer in self.module.named_modules()
+        ]
+        digest = hashlib.sha256(ascii(layers).encode()).hexdigest()[:12]
+        return {"loss": describe_loss(self._objective.loss), "layers": digest}
 
     def restore(self, theta: Params) -> None:
         """Give the module its saved frozen parameters and buffers; see `restore_untrained`."""
         self.release()
-        restore_untrained(without_compiler(self._module), theta)
+        restore_untrained(self.module, theta)
 
     def whole_theta(self, theta: Params, steps: int) -> Params:
         """Return the `state_dict` of the module after these steps, as arrays; see `state_of`."""

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import Any
 
 import torch
 
 from paramserver.torch.model.embeddings.weights import sparse_weights
-from paramserver.torch.model.layers import without_compiler
 from paramserver.torch.model.loss_names import loss_from
 from paramserver.torch.model.module import TorchModule
 from paramserver.torch.model.state import STEP_COUNTER_NAME, saved_tensors
 from paramserver.wire.errors import ModelError
+
+log = logging.getLogger(__name__)
 
 
 def adapt_module(model: Any, description: Mapping[str, Any], theta: Mapping[str, Any]) -> Any:
@@ -27,9 +29,17 @@ def adapt_module(model: Any, description: Mapping[str, Any], theta: Mapping[str,
                 "the loss of this model is not known, and its predictions depend on it. If it is a PyTorch module, "
                 "pass model=paramserver.torch.Model(Net, loss), or name the folder of its code with base="
             )
-        _check_complete(without_compiler(model), theta)
         model = TorchModule(model, loss_from(description["loss"]))
     if isinstance(model, TorchModule):
+        # A job on a server has no description. Its workers built the module with the seed that `Model` uses here.
+        if description:
+            _check_complete(model.module, theta)
+            if model.description()["layers"] != description.get("layers"):
+                log.warning(
+                    "the layers of this %s print differently from those that were trained, so its predictions may "
+                    "differ: check that you create it with the same arguments",
+                    type(model.module).__name__,
+                )
         model.keep_copy()
     return model
 
@@ -40,6 +50,6 @@ def _check_complete(module: torch.nn.Module, theta: Mapping[str, Any]) -> None:
     for name in saved_tensors(module):
         if name not in theta and name not in tables and not name.endswith(STEP_COUNTER_NAME):
             raise ModelError(
-                f"the saved parameters lack {name} of {type(module).__name__}. Create the module as for the training. "
+                f"the saved parameters lack {name} of {type(module).__name__}. Create the module as in training. "
                 "If the run is not finished, it has not saved its frozen tensors yet: load it with base= or trust=True"
             )

@@ -106,8 +106,8 @@ def restore_untrained(module: torch.nn.Module, theta: Mapping[str, NDArray[Any]]
             faults.append(f"its {name} has the shape {tuple(tensor.shape)} instead of {theta[name].shape}")
     if faults:
         raise ModelError(
-            f"{type(module).__name__} does not fit the saved parameters, because {faults[0]}. Create it as for the "
-            "training"
+            f"{type(module).__name__} does not fit the saved parameters, because {faults[0]}. Create it with the "
+            "same arguments as in training"
         )
     for name, tensor in tensors.items():
         if name in theta and not tensor.requires_grad:

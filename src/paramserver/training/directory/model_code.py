@@ -13,7 +13,7 @@ from pydantic import BaseModel, ValidationError
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import code_versions
-from paramserver.models.loading.object_names import name_in_project, options_that_create
+from paramserver.models.loading.object_names import global_digests, name_in_project, options_that_create
 from paramserver.models.loading.session_objects import names_object
 from paramserver.models.model import Model
 from paramserver.wire.errors import RequestError
@@ -28,6 +28,10 @@ class ModelCode(BaseModel, frozen=True):
     #: `file.py:Name` or `module:Name`, relative to the project. Empty if no file can create the trained object.
     name: str = ""
     options: dict[str, Any] = {}
+    #: Whether a numpy model was trained as an object that the options do not create again.
+    lacks_options: bool = False
+    #: For a class that was passed as a Python object, see `global_digests`.
+    globals: dict[str, str] = {}
     #: The digests of the named file and of those that it imports, as in `Job.versions`.
     versions: dict[str, str] = {}
     #: The project's folder, relative to the folder of this file, so that both can move together.
@@ -39,24 +43,28 @@ class ModelCode(BaseModel, frozen=True):
 def code_text(job: Job, model: Model, folder: Path) -> str:
     """Return the content of `code.json` in a folder, for the model of a job."""
     project = job.folder.resolve()
-    name = _relative_name(job.task.use, project)
-    options = job.task.options
-    versions = {key: digest for key, digest in job.versions.items() if key not in _data_names(job)}
-    if names_object(job.task.use):
-        name = "" if reads_examples(model) else name_in_project(type(model), project)
-        recreating = options_that_create(model, options) if name else None
-        if recreating is not None and _is_json(recreating):
-            options = recreating
-        else:
-            name = ""
-        versions = code_versions(name, Access.unrestricted(project))
     location = project
     # Windows has no relative path to another drive.
     with suppress(ValueError):
         location = Path(os.path.relpath(project, folder.resolve()))
+    if not names_object(job.task.use):
+        versions = {key: digest for key, digest in job.versions.items() if key not in _data_names(job)}
+        code = ModelCode(name=_relative_name(job.task.use, project), options=job.task.options, versions=versions)
+    elif reads_examples(model):
+        code = ModelCode()
+    else:
+        code = _code_of_object(model, job.task.options, project)
     framework = model.description() if reads_examples(model) else {}
-    code = ModelCode(name=name, options=options, versions=versions, project=location.as_posix(), framework=framework)
-    return json.dumps(code.model_dump(), indent=2) + "\n"
+    return json.dumps(code.model_dump() | {"project": location.as_posix(), "framework": framework}, indent=2) + "\n"
+
+
+def _code_of_object(model: Model, given: dict[str, Any], project: Path) -> ModelCode:
+    options = options_that_create(model, given)
+    if options is None or not _is_json(options):
+        return ModelCode(options=given, lacks_options=not given)
+    name = name_in_project(type(model), project)
+    versions = code_versions(name, Access.unrestricted(project))
+    return ModelCode(name=name, options=options, versions=versions, globals=global_digests(type(model)))
 
 
 def read_code(folder: Path) -> ModelCode:

@@ -17,8 +17,8 @@ from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.error_text import describe_error
 from paramserver.models.loading.file_versions import check_code, code_versions
-from paramserver.models.loading.imported_files import sources_of
 from paramserver.models.loading.model_names import load_model
+from paramserver.models.loading.object_names import global_digests
 from paramserver.models.model import Model
 from paramserver.tabular.saved_model import SavedModel
 from paramserver.tabular.training_data import encoding_of
@@ -63,16 +63,18 @@ def load_trained(run: str | Path, server: Server | None, permission: Permission,
     job = saved.job
     code = ModelCode(options=job.task.options) if job.task.use in BUILT_IN else read_code(folder)
     access = permission.access(folder.resolve() / code.project)
+    has_pickle = bool(_pickle_of(job)) and (folder / _pickle_of(job)).exists()
     if permission.model is not None:
         model = adapt(_instance(permission.model, code.options), code.framework, saved.theta)
+        _check_passed(permission.model, model, code)
     elif job.task.use in BUILT_IN:
         model = load_model(job.task.use, job.task.options)
-    elif permission.trust and _pickle_of(job) and not (code.name and permission.base is not None):
+    elif permission.trust and has_pickle and not (code.name and permission.base is not None):
         model = _load_pickle(folder, job, code)
     elif code.name and (permission.trust or permission.base is not None):
         model = _load_named(folder, code, access)
     else:
-        raise RequestError(_why_not_loaded(folder, job, code))
+        raise RequestError(_why_not_loaded(folder, job, code, has_pickle))
     return _trained(model, saved._replace(job=job.in_folder(access.base)), steps)
 
 
@@ -95,9 +97,29 @@ def _instance(model: Any, options: Mapping[str, Any]) -> Any:
     except Exception as error:
         name = model.__name__
         raise ModelError(
-            f"{name} cannot be created with the saved options {options}: {describe_error(error)}. Create it as for the "
-            f"training, and pass the object: model={name}(…)"
+            f"{name} cannot be created with the saved options {options}: {describe_error(error)}. Create it with the "
+            f"same arguments as in training, and pass the object: model={name}(…)"
         ) from error
+
+
+def _check_passed(passed: Any, model: Model, code: ModelCode) -> None:
+    """Refuse a model of another kind than the trained one, and warn if it may have other options."""
+    name = getattr(passed, "__name__", type(passed).__name__)
+    if code.framework and not reads_examples(model):
+        raise ModelError(f"a PyTorch module was trained, and {name} is none: pass that module or its class")
+    if inspect.isclass(passed):
+        if code.lacks_options and inspect.signature(passed).parameters:
+            log.warning(
+                "the arguments of the trained object are not saved, so %s gets its defaults. If the training used "
+                "others, pass an object instead of the class",
+                name,
+            )
+    elif differing := [key for key, value in code.options.items() if repr(getattr(passed, key, value)) != repr(value)]:
+        key = differing[0]
+        log.warning(
+            "this %s has %s=%r, but the trained one had %r: pass the class to use the saved options",
+            *(name, key, getattr(passed, key), code.options[key]),
+        )
 
 
 def _pickle_of(job: Job) -> str:
@@ -125,39 +147,48 @@ def _load_named(folder: Path, code: ModelCode, access: Access) -> Model:
     except ModelError as error:
         other_way = "; for code outside that folder, add --trust (trust=True)" if access.is_restricted else ""
         raise ModelError(
-            f"{error}\nThe model in {folder} names its code relative to the project, whose folder --base (base= in "
-            f"Python) must name{other_way}"
+            f"{error}\n--base (base= in Python) must be the project folder that contains {printable(origin)}{other_way}"
         ) from error.__cause__
     now = code_versions(code.name, access)
     if edited := sorted(key for key in now.keys() & code.versions.keys() if now[key] != code.versions[key]):
-        log.warning("%s was edited since the model in %s was trained, so its predictions may differ", edited[0], folder)
+        log.warning("%s has been edited since the training of %s, so its predictions may differ", edited[0], folder)
+    now = global_digests(type(model))
+    if changed := sorted(name for name in now.keys() & code.globals.keys() if now[name] != code.globals[name]):
+        log.warning(
+            "%s in %s had another value during the training, so the model's predictions may differ. Make it an option "
+            "of the class, or load the model with --trust (trust=True) and without a base",
+            changed[0],
+            origin,
+        )
     return model
 
 
 def _refuse_code_in(folder: Path, origin: str, access: Access) -> None:
     """Refuse code that came with the model. A stranger's folder is often unpacked inside the user's own project."""
     access.check_code(origin, ModelError)
-    with suppress(OSError):
-        for source in sources_of(origin, access.base).values():
-            if source.file.resolve().is_relative_to(folder) and not access.base.is_relative_to(folder):
-                raise ModelError(
-                    f"the model in {folder} names {source.file}, which came with it and is not your project's code. If "
-                    "you trust its author, add --trust (trust=True)"
-                )
+    path = access.base / origin if origin.endswith(".py") else access.base.joinpath(*origin.split("."))
+    # Check the folders on the way too: Python runs their `__init__`, and looks for modules beside a file.
+    is_inside = any(each.resolve().is_relative_to(folder) for each in (path, *path.parents))
+    if is_inside and not access.base.is_relative_to(folder):
+        raise ModelError(
+            f"the model in {folder} names {printable(origin)}, which came with it and is not your project's code. If "
+            "you trust its author, add --trust (trust=True)"
+        )
 
 
-def _why_not_loaded(folder: Path, job: Job, code: ModelCode) -> str:
+def _why_not_loaded(folder: Path, job: Job, code: ModelCode, has_pickle: bool) -> str:
     what = printable(code.name or ("a PyTorch module" if code.framework else _class_name(job)))
-    ways = _ways(job, code, has_pickle=bool(_pickle_of(job)))
+    ways = _ways(job, code, has_pickle)
     if code.name:
-        return f"the model in {folder} has code of its own ({what}), which runs only if you permit it: {ways}"
-    return f"the model in {folder} is an object of the program that trained it ({what}), which no file creates: {ways}"
+        return f"the model in {folder} uses custom code ({what}), which runs only if you permit it: {ways}"
+    return f"the model in {folder} was trained as a Python object ({what}), which cannot be rebuilt from a file: {ways}"
 
 
 def _ways(job: Job, code: ModelCode, has_pickle: bool) -> str:
     """Return the ways in which a model can be loaded."""
     name = "Net" if code.framework else printable(_class_name(job))
-    ways = [f"pass the model in Python, as in load(…, model={name}(…))"]
+    arguments = "(…)" if code.framework or code.lacks_options else ""
+    ways = [f"pass the model in Python, as in load(…, model={name}{arguments})"]
     if code.name:
         ways.insert(0, "name the project's folder with --base DIR (base=DIR)")
     if has_pickle:

@@ -30,7 +30,7 @@ from paramserver.worker.supervision import WorkerSupervisor
 
 log = logging.getLogger(__name__)
 
-#: The entries that are kept in `state/`: the saved states, the files that the script has returned, the server's port
+#: The entries that are kept in `state/`: the saved states, returned files that have not been fetched, the server's port
 #: and its start count. Other entries may refer to other jobs.
 _KEPT_FILES = re.compile(rf"loops|files|port|server\.json|{FOLDER_LOCK}")
 
@@ -76,6 +76,9 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
             leader.wait_for_added_machines()
             raise
         leader.wait_for_added_machines()
+        if job_to_send.project:
+            # The returned files have arrived, so the server's copy would only take up space.
+            shutil.rmtree(directory.state / "files", ignore_errors=True)
 
 
 def submit_script(launch: Launch, job: Job, server: str, has_worker: bool, detach: bool) -> None:
