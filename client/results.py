@@ -1,10 +1,10 @@
 """Fetches the files that a script has returned, into a folder of their own.
 
-runs/train/
-    files-3fa9c2d1/     the files of one job. Another script, argument or project gives another folder
-    files               a link to the folder that was fetched last
+    runs/train/
+        files-3fa9c2d1/     the files of one job. An edited script or project gets another folder
+        files               a link to the folder that was fetched last
 
-The next attempt of a job begins with the files in its folder, so it replaces only what the script has had before it.
+The next attempt of a job begins with the files in its folder, so a log keeps its lines and the user's edits stay.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def _folder_of(run: Path, job_id: str, project: str) -> Path:
     return run / f"{LATEST_FILES_LINK}-{digest[:8]}"
 
 
-def latest_folder(run: Path) -> Path | None:
+def _latest_folder(run: Path) -> Path | None:
     """Return the folder that was fetched last; None if there is no link to one."""
     with suppress(OSError):
         if RETURNED_FOLDER.fullmatch(name := os.fspath((run / LATEST_FILES_LINK).readlink())):
@@ -67,7 +67,7 @@ def send_earlier_results(client: ControlClient, job_id: str, project: str, run: 
     """
     folder = _folder_of(run, job_id, project)
     if continues_other and not folder.exists():
-        folder = latest_folder(run) or folder
+        folder = _latest_folder(run) or folder
     if folder.is_symlink() or not folder.is_dir():
         return
     remove_abandoned(folder)
@@ -163,6 +163,6 @@ def _link_as_latest(folder: Path) -> None:
     link = folder.with_name(LATEST_FILES_LINK)
     # Do without the link where none can be created, as on Windows without the privilege, or if the name is taken.
     with suppress(OSError):
-        if latest_folder(folder.parent) is not None:
+        if _latest_folder(folder.parent) is not None:
             link.unlink()
         link.symlink_to(folder.name, target_is_directory=True)

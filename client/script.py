@@ -151,7 +151,7 @@ def _submit(client: ControlClient, job: Job, job_id: str, run: Path, is_active: 
 
 
 def _fetch_undelivered(client: ControlClient, job: Job, run: Path, earlier: pb.JobSummary) -> bool:
-    """Fetch the files of the job's last attempt before the next one replaces them. Return whether that was all."""
+    """Fetch the files of the job's last attempt before the next one replaces them. Return whether no run is needed."""
     if (unfetched := unfetched_results(client, earlier.job_id)) is None:
         return False
     try:

@@ -77,7 +77,7 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
     project = unpack(data)
     try:
         folder = _claim_folder(job_id)
-        kept = {name for name in _written_files(folder) if not (folder / name).is_symlink()}
+        kept = {name for name in _written_files(folder) if (folder / name).resolve().is_relative_to(folder)}
         if _read_manifest(folder).get("project") != project.version:
             # The user may have edited a file that the job has changed too.
             kept -= project.files.keys()

@@ -250,6 +250,9 @@ class Path(PurePosixPath):
     def is_dir(self) -> bool:
         return str(self) in self.disk.content.directories and self.exists()
 
+    def is_file(self) -> bool:
+        return self.exists() and not self.is_dir()
+
     def iterdir(self) -> Iterator[Self]:
         if not self.exists():
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
