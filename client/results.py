@@ -1,8 +1,8 @@
 """Fetches the files that a script has returned, into a folder of their own.
 
     runs/train/
-        files-3fa9c2d1/     the files of one job. An edited script or project gets another folder
-        files               a link to the folder that was fetched last
+        files-3fa9c2-d1e0b7a4/  the files of one job, named after its id and the version of its project
+        files                   a link to the folder that was fetched last
 
 The next attempt of a job begins with the files in its folder, so a log keeps its lines and the user's edits stay.
 """
@@ -10,7 +10,6 @@ The next attempt of a job begins with the files in its folder, so a log keeps it
 from __future__ import annotations
 
 import hashlib
-import json
 import logging
 import os
 from collections.abc import Callable
@@ -42,32 +41,40 @@ class Fetched(NamedTuple):
         return f"the script's files ({printable(list_names(self.names))}) are in {self.folder}"
 
 
+def _prefix_of(job_id: str) -> str:
+    return f"{LATEST_FILES_LINK}-{hashlib.sha256(job_id.encode()).hexdigest()[:6]}-"
+
+
 def _folder_of(run: Path, job_id: str, project: str) -> Path:
-    digest = hashlib.sha256(json.dumps([job_id, project]).encode()).hexdigest()
-    return run / f"{LATEST_FILES_LINK}-{digest[:8]}"
+    return run / (_prefix_of(job_id) + hashlib.sha256(ascii(project).encode()).hexdigest()[:8])
 
 
-def _latest_folder(run: Path) -> Path | None:
-    """Return the folder that was fetched last; None if there is no link to one."""
-    with suppress(OSError):
-        if RETURNED_FOLDER.fullmatch(name := os.fspath((run / LATEST_FILES_LINK).readlink())):
-            return run / name
-    return None
+def _only_folder_of(run: Path, job_id: str) -> Path | None:
+    """Return the folder of an earlier job, which may have had other arguments; None unless there is exactly one."""
+    folders = sorted(run.parent.glob(f"*/{_prefix_of(job_id)}*"))
+    if len(folders) > 1:
+        log.warning(
+            "the script gets none of the files of run %s, because it has several folders: %s. To choose one, rename "
+            "the others",
+            job_id,
+            ", ".join(map(str, folders)),
+        )
+    return folders[0] if len(folders) == 1 else None
 
 
-def send_earlier_results(client: ControlClient, job_id: str, project: str, run: Path, continues_other: bool) -> None:
+def send_earlier_results(client: ControlClient, job_id: str, project: str, run: Path, continue_from: str) -> None:
     """Send the files in a job's folder to the server, so that the script finds them as it would on this machine.
 
     Args:
         project: the version of the project.
-        continues_other: the job continues another one. Without a folder of its own, it gets the latest files.
+        continue_from: the id of a job whose files this one gets if it has none of its own; usually empty.
 
     Raises:
         RequestError: if they cannot be sent.
     """
     folder = _folder_of(run, job_id, project)
-    if continues_other and not folder.exists():
-        folder = _latest_folder(run) or folder
+    if continue_from and not folder.exists():
+        folder = _only_folder_of(run, continue_from) or folder
     if folder.is_symlink() or not folder.is_dir():
         return
     remove_abandoned(folder)
@@ -163,6 +170,6 @@ def _link_as_latest(folder: Path) -> None:
     link = folder.with_name(LATEST_FILES_LINK)
     # Do without the link where none can be created, as on Windows without the privilege, or if the name is taken.
     with suppress(OSError):
-        if _latest_folder(folder.parent) is not None:
+        if link.is_symlink() and RETURNED_FOLDER.fullmatch(os.fspath(link.readlink())):
             link.unlink()
         link.symlink_to(folder.name, target_is_directory=True)

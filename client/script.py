@@ -145,7 +145,7 @@ def _submit(client: ControlClient, job: Job, job_id: str, run: Path, is_active: 
     assert job.script is not None
     client.send_files(job, job_id)
     if job.archive and not is_active:
-        send_earlier_results(client, job_id, unpack(job.archive).version, run, bool(job.script.continue_from))
+        send_earlier_results(client, job_id, unpack(job.archive).version, run, job.script.continue_from)
     # The project has been sent.
     client.submit(job.with_archive(job.project, b""), job_id, name=job.script.name)
 

@@ -2,7 +2,8 @@
 
 CACHE/paramserver/projects/<hash of the job id>-<number>/
     lock        held while a worker uses the folder; a second worker on this machine takes the next number
-    given.json  the size and time of each file that the job did not write, the missing files, the project's version
+    given.json  the size and time of each file that the job did not write or that it got back from the server, the
+                missing files, and the project's version
     main.json   exists if the job's last main process ran here, and its files have not been returned; see `MainRecord`
     files/      the project, links to what only the worker's base has, and what the job writes
 """
@@ -87,8 +88,7 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
         write_text(folder.with_name("given.json"), json.dumps({"kept": [*kept], "project": project.version}))
         for name in _stat_files(folder).keys() - kept:
             (folder / name).unlink()
-        if job.is_script:
-            _restore_returned(server, job_id, folder, project.version)
+        restored = _restore_returned(server, job_id, folder, project.version) if job.is_script else []
         written = _stat_files(folder)
         _write_missing(project, folder)
         _link(base.resolve(), folder)
@@ -96,15 +96,16 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
             _copy_small_files(folder)
         input_files = {name: version for name, version in _stat_files(folder).items() if name not in written}
         missing = {name: why for name, why in project.stayed.items() if not os.path.exists(folder / name)}
-        manifest = {"files": input_files, "missing": missing, "project": project.version}
+        manifest: dict[str, Any] = {"files": input_files, "missing": missing, "project": project.version}
+        manifest["restored"] = {name: written[name] for name in restored if name in written}
         write_text(folder.with_name("given.json"), json.dumps(manifest))
     except OSError as error:
         raise RequestError(f"this worker cannot write the job's files: {error}. Set XDG_CACHE_HOME") from None
     return folder
 
 
-def _restore_returned(server: Server, job_id: str, folder: Path, project: str) -> None:
-    """Fetch what the job has returned before, because a finished script runs its last lines again and may read it."""
+def _restore_returned(server: Server, job_id: str, folder: Path, project: str) -> list[str]:
+    """Fetch what the job has returned before, and return the names. A finished script may read these files again."""
     has_newer_files = read_main(folder) is not None
 
     def is_wanted(name: str) -> bool:
@@ -113,16 +114,17 @@ def _restore_returned(server: Server, job_id: str, folder: Path, project: str) -
         is_code = lower.endswith(tuple(all_suffixes())) or "-info/" in lower
         return not is_code and not (has_newer_files and (folder / name).exists())
 
-    def restore(service: Any) -> None:
+    def restore(service: Any) -> list[str]:
         replies = service.ReadFiles(pb.ReadFilesRequest(job_id=job_id, returned=True))
         files = ReturnedFiles(reply.payload for reply in replies)
         # With another project, the files would be those of another experiment.
-        if files.summary is not None and files.summary.project == project:
-            files.write(folder, is_wanted)
+        is_same_project = files.summary is not None and files.summary.project == project
+        return files.write(folder, is_wanted) if is_same_project else []
 
     try:
-        with suppress(ProtocolError):
-            _call(server, restore)
+        return _call(server, restore)
+    except ProtocolError:
+        return []
     except Unreachable:
         # The next call must get the same folder, which has the files that were kept.
         _locks.pop(folder).close()
@@ -223,6 +225,11 @@ def close_project(folder: Path) -> str:
     Returns:
         A notice for the job's owner that says which files stay; empty if none do.
     """
+    restored = _read_manifest(folder).get("restored", {})
+    for name, version in _stat_files(folder).items():
+        # The server still has these files.
+        if restored.get(name) == version:
+            (folder / name).unlink(missing_ok=True)
     if not (left := written_files_text(folder)):
         shutil.rmtree(folder, ignore_errors=True)
     if (lock := _locks.pop(folder, None)) is not None:

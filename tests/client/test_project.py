@@ -155,7 +155,7 @@ def test_only_the_users_own_key_is_recognised_in_a_file(
 
 def test_the_user_sees_which_files_are_sent(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
     images = [f"images/{number}.png" for number in range(300)]
-    write(folder, dict.fromkeys([*images, "kaggle.json", "out/files-0123abcd/model.pt"], ""))
+    write(folder, dict.fromkeys([*images, "kaggle.json", "out/files-012345-0123abcd/model.pt"], ""))
     sent(job_in(folder))
     listed = "images/ (300 files), kaggle.json, lib/layers.py, model.py, rows.csv, settings/net.yaml"
     assert caplog.messages == [f"sending from {folder} (0.0 MB): {listed}"]

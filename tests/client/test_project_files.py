@@ -224,6 +224,8 @@ def test_returned_files_are_restored_only_for_the_same_project(cluster: Cluster,
         with Client(address) as client:
             client.submit(sent, "job")
             found = content(folder := open_project(address, "job", sent, base))
+            # A worker without the main process has nothing to keep.
+            assert close_project(open_project(address, "job", sent, base)) == ""
             write(folder, files)
             assert return_files(address, "job", folder) + close_project(folder) == ""
             client.stop()

@@ -170,12 +170,15 @@ def test_a_script_that_misses_an_earlier_file_is_told_where_it_is_and_gets_it_wi
     team = Team(cluster)
     team.start_worker()
     first = folder_in(cluster, team.launch(team.script)[1])
+    first_id = team.control.status().job_id
     write(team.project, {"train.py": "open('copy.pt', 'wb').write(open('model.pt', 'rb').read())"})
     status, line = team.launch(team.script)
     assert (status, f"model.pt is in {first.relative_to(cluster.folder)}, but" in line) == (1, True), line
     # The cluster refuses tracebacks in its logs.
     (cluster.folder / "3-cli.log").unlink()
-    second = folder_in(cluster, team.launch("--continue-from", "0123456789ab", team.script)[1])
+    # Neither another job's folder nor other arguments get in the way.
+    write(cluster.folder / "runs/train/files-000000-00000000", {"model.pt": "other"})
+    second = folder_in(cluster, team.launch("--continue-from", first_id, team.script, "--longer")[1])
     assert (second / "copy.pt").read_bytes() == (first / "model.pt").read_bytes()
 
 

@@ -146,8 +146,8 @@ def test_a_variable_that_the_training_script_has_set_gives_a_warning(
     main = "    SCALE = 0.5\n    __import__('paramserver').train(Line, 'rows.csv', steps=1, shards=1).save('own')\n"
     write(project, {"own.py": f"{model}if __name__ == '__main__':\n{main}"})
     subprocess.run([sys.executable, "own.py"], check=True)
-    ps.load("own", base=".")
-    assert "SCALE in own.py had another value during the training" in caplog.text
+    ps.load("own", type(ps.load("own", base=".").model))
+    assert caplog.text.count("the variable SCALE had another value during the training") == 2
 
 
 def test_base_does_not_guess_an_object_that_its_options_do_not_create(project: Path) -> None:

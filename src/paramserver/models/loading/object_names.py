@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import inspect
 import sys
-from argparse import Namespace
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -51,5 +50,11 @@ def global_digests(kind: type) -> dict[str, str]:
     members = [each for owner in (namespace, *map(vars, kind.__mro__)) for each in owner.values()]
     functions = [each for each in members if inspect.isfunction(each) and each.__globals__ is namespace]
     names = sorted({name for function in functions for name in function.__code__.co_names} & namespace.keys())
-    plain = [name for name in names if isinstance(namespace[name], int | float | str | Namespace)]
+    plain = [name for name in names if _is_setting(namespace[name])]
     return {name: hashlib.sha256(ascii(namespace[name]).encode()).hexdigest()[:12] for name in plain}
+
+
+def _is_setting(value: object) -> bool:
+    """Return whether a value is a number, a text, or the result of `parse_args`."""
+    kind = type(value)
+    return isinstance(value, int | float | str) or (kind.__module__, kind.__name__) == ("argparse", "Namespace")

@@ -61,7 +61,7 @@ def code_text(job: Job, model: Model, folder: Path) -> str:
 def _code_of_object(model: Model, given: dict[str, Any], project: Path) -> ModelCode:
     options = options_that_create(model, given)
     if options is None or not _is_json(options):
-        return ModelCode(options=given, lacks_options=not given)
+        return ModelCode(options=given, lacks_options=not given, globals=global_digests(type(model)))
     name = name_in_project(type(model), project)
     versions = code_versions(name, Access.unrestricted(project))
     return ModelCode(name=name, options=options, versions=versions, globals=global_digests(type(model)))

@@ -107,6 +107,7 @@ def _check_passed(passed: Any, model: Model, code: ModelCode) -> None:
     name = getattr(passed, "__name__", type(passed).__name__)
     if code.framework and not reads_examples(model):
         raise ModelError(f"a PyTorch module was trained, and {name} is none: pass that module or its class")
+    _warn_of_changed_globals(model, code)
     if inspect.isclass(passed):
         if code.lacks_options and inspect.signature(passed).parameters:
             log.warning(
@@ -152,15 +153,18 @@ def _load_named(folder: Path, code: ModelCode, access: Access) -> Model:
     now = code_versions(code.name, access)
     if edited := sorted(key for key in now.keys() & code.versions.keys() if now[key] != code.versions[key]):
         log.warning("%s has been edited since the training of %s, so its predictions may differ", edited[0], folder)
+    _warn_of_changed_globals(model, code)
+    return model
+
+
+def _warn_of_changed_globals(model: Model, code: ModelCode) -> None:
     now = global_digests(type(model))
     if changed := sorted(name for name in now.keys() & code.globals.keys() if now[name] != code.globals[name]):
         log.warning(
-            "%s in %s had another value during the training, so the model's predictions may differ. Make it an option "
-            "of the class, or load the model with --trust (trust=True) and without a base",
+            "the variable %s had another value during the training, so the model's predictions may differ: give it "
+            "that value, and load the model again",
             changed[0],
-            origin,
         )
-    return model
 
 
 def _refuse_code_in(folder: Path, origin: str, access: Access) -> None:
