@@ -395,6 +395,9 @@ class Context:
         if self.task is not None and self._connection._network.rng.random() < 0.5:
             self.task.cancel()
 
+    def invocation_metadata(self) -> tuple[()]:
+        return ()
+
     def auth_context(self) -> dict[str, list[bytes]]:
         return {}
 
