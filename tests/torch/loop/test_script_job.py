@@ -133,7 +133,9 @@ def test_a_worker_without_the_project_runs_it_and_the_files_come_back(tmp_path: 
         assert project.run("-m", "paramserver.cli", "launch", "--server", control.address) == alone
     finally:
         cluster.end()
-    assert (project.folder / "fold-1.txt").read_text(encoding="utf-8") == alone[1].split(maxsplit=2)[2]
+    (returned,) = project.folder.rglob("fold-1.txt")
+    assert returned == (project.folder / "runs/folds/files/fold-1.txt").resolve()
+    assert returned.read_text(encoding="utf-8") == alone[1].split(maxsplit=2)[2]
 
 
 @pytest.mark.long
@@ -151,14 +153,12 @@ def test_settings_that_are_edited_while_a_job_waits_make_another_job(tmp_path: P
         assert "another job, because settings.json has changed" in project.errors
         cluster.start("worker", "--server", address, "--accept-code", "--processes", "1")
         assert project.run(*launch) == alone[:1]
-        # The first job has ended too, but its files are not replaced until somebody has fetched them.
-        project.run(*launch, "--detach")
-        assert "another job, because fold-0.txt has changed" in project.errors
-        assert cluster.run("cli", "export", "folds.py", "--server", address, "--out", "first")[0] == 0
-        assert (tmp_path / "first/fold-0.txt").read_text(encoding="utf-8") not in alone[0]
+        # The first job has ended too, and its files are fetched before the same id runs again.
         project.set_scale(3)
         project.run(*launch, "--detach")
         assert "another job" not in project.errors
+        results = {file.read_text(encoding="utf-8") for file in project.folder.glob("runs/folds/files-*/fold-0.txt")}
+        assert sorted(result in alone[0] for result in results) == [False, True]
     finally:
         cluster.end()
 
@@ -166,7 +166,7 @@ def test_settings_that_are_edited_while_a_job_waits_make_another_job(tmp_path: P
 @pytest.mark.long
 def test_the_files_of_a_failed_script_come_back_and_never_replace_newer_ones(tmp_path: Path) -> None:
     project, cluster = Project(tmp_path / "project", folds=2), Cluster(tmp_path)
-    script, result = project.folder / "folds.py", project.folder / "fold-0.txt"
+    script, result = project.folder / "folds.py", project.folder / "runs/folds/files/fold-0.txt"
     script.write_text(
         script.read_text(encoding="utf-8").replace('disturb(f"after {fold}")', "assert not fold"), "utf-8"
     )
