@@ -26,7 +26,7 @@ from paramserver.wire.tensors.embeddings import (
 from paramserver.wire.tensors.layout import Array
 
 #: The name of the placeholder tensor of a model that has only embedding tables.
-_PLACEHOLDER = "without_tables"
+PLACEHOLDER = "without_tables"
 
 
 def declared_tables(model: Model, learns: bool = False) -> dict[str, Table]:
@@ -76,7 +76,7 @@ def with_tables_apart(tables: Mapping[str, Table], initial: Params) -> Params:
     dense = {name: values for name, values in initial.items() if name not in tables}
     if not dense:
         # Add a placeholder without a gradient, because θ needs at least one dense tensor.
-        dense[_PLACEHOLDER] = np.zeros(1)
+        dense[PLACEHOLDER] = np.zeros(1)
     for name, rows in initial.items():
         if name in tables:
             dense |= dict(zip(tensor_names(name), (np.arange(len(rows)), rows), strict=True))

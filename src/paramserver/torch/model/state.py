@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from paramserver.models.embeddings import with_stored_tables
+from paramserver.models.embeddings import PLACEHOLDER, with_stored_tables
 from paramserver.models.model import Params
 from paramserver.system.mapped_files import BLOCK_BYTES, row_blocks
 from paramserver.torch.model.embeddings.passes import read_rows
@@ -98,7 +98,8 @@ def restore_untrained(module: torch.nn.Module, theta: Mapping[str, NDArray[Any]]
     tables = sparse_weights(module)
     table_tensors = {each for name in tables for each in (*tensor_names(name), versions_name(name))}
     tensors = {name: tensor for name, tensor in saved_tensors(module).items() if name not in tables}
-    faults = [f"it has no {name}" for name in sorted(theta.keys() - module.state_dict().keys() - table_tensors)]
+    known = {*module.state_dict(), *dict(module.named_parameters()), *table_tensors, PLACEHOLDER}
+    faults = [f"it has no {name}" for name in sorted(theta.keys() - known)]
     for name, tensor in tensors.items():
         if name not in theta:
             faults += [f"its {name} was not saved"] if tensor.requires_grad else []
