@@ -63,6 +63,8 @@ class FileService(rpc.FileServiceServicer):
         meter = meter_of(context)
         async with AbortOnError(context), self._upload_slots[key.name]:
             first = message = _require(await next_message(messages, meter))
+            if not first.job_id:
+                raise RequestError("the first message of the upload names no job")
             job_id = self._jobs.job_list.id_of(first.job_id)
             find_owner = self._owner_of_earlier_files if first.is_earlier else self._owner_of_running_job
             if (owner := find_owner(job_id, key)) is None:

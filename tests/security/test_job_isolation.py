@@ -338,8 +338,8 @@ def test_a_name_that_would_take_minutes_to_look_up_is_refused(key: str) -> None:
 def test_a_worker_outlives_scripts_that_cannot_start(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     data(cluster.folder)
     monkeypatch.chdir(cluster.folder)
-    (cluster.folder / "train.py").write_text("import paramserver")
-    cluster.workers(admin := cluster.server(), "w")
+    (cluster.folder / "train.py").touch()
+    cluster.worker(admin := cluster.server(), "w", "--accept-code")
     scripts = [json.loads(script_job("train.py", [argument]).to_json()) for argument in ("\0", "x" * 200_000)]
     for script in (*scripts, job(task__use="a\0.py", script__name="a")):
         admin.submit(script)

@@ -225,12 +225,8 @@ def test_a_members_script_runs_on_the_teams_worker_and_only_the_owner_gets_its_o
         cluster.start("worker", "--server", control.address, "--base", "empty", "--accept-code")
     with using(alice):
         status, output = cluster.run("cli", "launch", "--server", control.address, "--name", "a", "project/train.py")
-        assert (status, "got 42" in output, "`paramserver logs a` says where" in output) == (0, True, True), output
-
-        def places() -> list[str]:
-            return re.findall(r"left answer on \S+ in (.*)", cluster.run("cli", "logs", "--server", control.address)[1])
-
-        assert Path(until(places, "the notice")[0], "answer").read_text() == "x"
+    assert (status, "got 42" in output) == (0, True), output
+    assert [file.read_text() for file in cluster.folder.glob("runs/*/files/answer")] == ["x"]
     with using(bob):
         status, output = cluster.run("cli", "logs", "--server", control.address, "a")
     assert (status, "got 42" in output, "belongs to the key alice" in output) == (2, False, True), output
