@@ -134,11 +134,12 @@ def test_returned_code_reaches_neither_the_project_nor_another_worker(cluster: C
         FileServiceStub(control.channel).WriteResults(iter([request]))
         fetched = fetch_into_run(client, "job", job.folder / "runs/train")
         folder = open_project(control.address, "job", job, cluster.folder / "none")
-        close_project(folder)
 
     def planted_in(root: Path) -> set[Path]:
         return {file for file in root.rglob("*") if file.is_file() and file.read_bytes() == b"planted"}
 
     assert fetched is not None
     assert planted_in(job.folder) == {fetched.folder / name for name in (*code, "job.json", "best.pt")}
-    assert planted_in(folder) == {folder / "job.json", folder / "best.pt"}
+    on_worker = planted_in(folder)
+    close_project(folder)
+    assert on_worker == {folder / "job.json", folder / "best.pt"}
