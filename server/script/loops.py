@@ -126,7 +126,7 @@ class Loops:
           cannot become the main one.
 
     Args:
-        find: returns the states of a run that can be loaded.
+        find: returns the states of a run that can be loaded; None if that is not known yet. `decide` then asks again.
         is_alive: returns whether an admitted process is answering.
         last_plan: at least the number of every earlier plan of the job.
     """
@@ -134,7 +134,7 @@ class Loops:
     def __init__(
         self,
         processes: Processes,
-        find: Callable[[RunIdentity], StateChoice],
+        find: Callable[[RunIdentity], StateChoice | None],
         is_alive: Callable[[str], bool],
         last_plan: int,
     ) -> None:
@@ -330,7 +330,9 @@ class Loops:
         """Answer the first process that asks for a loop."""
         run = request.run
         is_main = name == self.processes.main
-        choice = self._choices[name] = self._choices.get(name) or self._find_states(run)
+        if (choice := self._choices.get(name) or self._find_states(run)) is None:
+            return None
+        self._choices[name] = choice
         saved = next(iter(choice.states), None)
         is_earlier = saved is not None and not saved.run.shares_attempt(run)
         if saved is not None and not is_earlier and request.round is not None and request.shards != saved.shards:

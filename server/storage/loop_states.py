@@ -49,6 +49,9 @@ class LoopStates:
         self._states: dict[int, SavedState] = {}
         #: The bytes of the states that are not on disk.
         self._unwritten: dict[int, Sequence[bytes]] = {}
+        #: Whether the files are intact, by serial. The results hold only for the start of a job in `_checked_for`.
+        self._checks: dict[int, asyncio.Future[bool]] = {}
+        self._checked_for: RunIdentity | None = None
         self._writing: set[asyncio.Task[str]] = set()
         self._thread = ThreadPoolExecutor(1, "states")
         self._serial = 0
@@ -64,26 +67,44 @@ class LoopStates:
                     continue
             log.error("%s is damaged, so its state is passed over", file)
 
-    def find(self, run: RunIdentity) -> StateChoice:
-        """Return the newest undamaged state from which a loop may continue, see `choose`."""
-        choice = choose(run, [*reversed(self._states.values())])
-        damaged = 0
-        for state in choice.states:
-            if self._is_intact(state):
-                notice = f"the newest saved state is damaged, so the run continues from step {state.round}"
-                return choice._replace(states=[state], notice=notice if damaged else choice.notice)
-            damaged += 1
-        return StateChoice([], "all saved states of this run are damaged, so it begins again") if damaged else choice
+    def find(self, run: RunIdentity) -> StateChoice | None:
+        """Return the newest undamaged state from which a loop may continue, see `choose`.
 
-    def _is_intact(self, state: SavedState) -> bool:
-        if (serial := self._serial_of(state)) in self._unwritten:
+        Returns None while a thread verifies a file. Ask again later: each call chooses among the states that exist
+        then, so states may be added or removed in between.
+        """
+        if self._checked_for is None or not run.shares_attempt(self._checked_for):
+            self._checked_for = run
+            self._checks.clear()
+        choice = choose(run, [*reversed(self._states.values())])
+        damaged: list[int] = []
+        for state in choice.states:
+            serial = self._serial_of(state)
+            if (is_intact := self._is_intact(serial)) is None:
+                return None
+            if is_intact:
+                notice = f"the newest saved state is damaged, so the run continues from step {state.round}"
+                choice = choice._replace(states=[state], notice=notice if damaged else choice.notice)
+                break
+            damaged.append(serial)
+        else:
+            if damaged:
+                choice = StateChoice([], "all saved states of this run are damaged, so it begins again")
+        for serial in damaged:
+            log.error("%s is damaged or missing, so it is passed over", self._file(serial))
+            del self._states[serial]
+        return choice
+
+    def _is_intact(self, serial: int) -> bool | None:
+        """Return whether a state matches its checksum; None while that is being verified."""
+        if serial in self._unwritten:
             return True
-        with suppress(OSError), self._file(serial).open("rb") as file:
-            if hashlib.file_digest(file, "sha256").hexdigest() == state.checksum:
-                return True
-        log.error("%s is damaged or missing, so it is passed over", self._file(serial))
-        del self._states[serial]
-        return False
+        if serial not in self._checks:
+            self._checks[serial] = asyncio.get_running_loop().run_in_executor(
+                None, _has_checksum, self._file(serial), self._states[serial].checksum
+            )
+        check = self._checks[serial]
+        return check.result() if check.done() else None
 
     async def read(self, state: SavedState) -> Iterable[bytes]:
         """Return the bytes of a state. They are read as they are used, since many processes may load it at once.
@@ -105,7 +126,12 @@ class LoopStates:
 
         chunks = read()
         # The first chunk is empty. Reading it verifies the checksum, which must not block the event loop.
-        await asyncio.to_thread(next, chunks)
+        try:
+            await asyncio.to_thread(next, chunks)
+        except NotReady:
+            # The file was damaged after `find` had verified it.
+            self._checks.pop(serial, None)
+            raise
         return chunks
 
     def files(self) -> list[tuple[SavedState, list[Path]]]:
@@ -206,6 +232,12 @@ def checksum_of(chunks: Sequence[bytes]) -> str:
     for chunk in chunks:
         hasher.update(chunk)
     return hasher.hexdigest()
+
+
+def _has_checksum(file: Path, checksum: str) -> bool:
+    with suppress(OSError), file.open("rb") as opened:
+        return hashlib.file_digest(opened, "sha256").hexdigest() == checksum
+    return False
 
 
 def _write_files(file: Path, state: SavedState, chunks: Sequence[bytes]) -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from paramserver.server.script.saved_state import RunIdentity, StateChoice
 from tests.simulation.mutations import Mutation, mutated
-from tests.simulation.scripts import ScriptWorld
+from tests.simulation.scripts import ScriptWorld, States
 
 SEEDS = 200
 
@@ -52,6 +53,24 @@ def test_a_script_without_faults_ends() -> None:
 def test_a_script_survives_faults() -> None:
     for seed in range(SEEDS):
         ScriptWorld(seed).run()
+
+
+def test_a_script_survives_faults_while_its_states_are_verified(monkeypatch: pytest.MonkeyPatch) -> None:
+    find = States.find
+    verified_at: dict[tuple[object, ...], float] = {}
+
+    def find_slowly(states: States, run: RunIdentity) -> StateChoice | None:
+        choice = find(states, run)
+        if not choice.states:
+            return choice
+        key = (world.server, run.loop, choice.states[0].round)
+        return choice if world.now >= verified_at.setdefault(key, world.now + 12.0) else None
+
+    monkeypatch.setattr(States, "find", find_slowly)
+    for seed in range(15):
+        world = ScriptWorld(seed)
+        world.run()
+    assert verified_at
 
 
 @pytest.mark.parametrize("is_cut_off", [False, True])

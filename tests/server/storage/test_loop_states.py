@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import threading
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
-from paramserver.server.script.saved_state import RunIdentity, SavedState
+import pytest
+
+from paramserver.server.script.saved_state import RunIdentity, SavedState, StateChoice
 from paramserver.server.storage.loop_states import LOOPS_FOLDER, LoopStates, checksum_of
+from paramserver.wire.errors import NotReady
 
 
 def run_of(job_id: str = "a", key: str = "ann", continue_from: str = "") -> RunIdentity:
@@ -33,8 +39,18 @@ def restarted(folder: Path, saves: Sequence[tuple[RunIdentity, int]], kept_jobs:
     return LoopStates(folder, kept_jobs)
 
 
+async def until_found(states: LoopStates, run: RunIdentity) -> StateChoice:
+    while (choice := states.find(run)) is None:
+        await asyncio.wait(states._checks.values())
+    return choice
+
+
+def find(states: LoopStates, run: RunIdentity) -> StateChoice:
+    return asyncio.run(until_found(states, run))
+
+
 def rounds(states: LoopStates, run: RunIdentity) -> list[int]:
-    return [each.round for each in states.find(run).states]
+    return [each.round for each in find(states, run).states]
 
 
 def flip_a_bit(file: Path) -> None:
@@ -47,11 +63,11 @@ def test_a_flipped_bit_leads_to_the_older_copy(tmp_path: Path) -> None:
     assert rounds(states, run_of()) == [3]
     older, newer = sorted((tmp_path / LOOPS_FOLDER).glob("*.safetensors"))
     flip_a_bit(newer)
-    choice = states.find(run_of())
+    choice = find(states, run_of().model_copy(update={"attempt": 2.0}))
     assert choice.notice == "the newest saved state is damaged, so the run continues from step 2"
     assert b"".join(asyncio.run(states.read(choice.states[0]))) == b"round 2"
     flip_a_bit(older)
-    assert states.find(run_of())[:2] == ([], "all saved states of this run are damaged, so it begins again")
+    assert find(states, run_of())[:2] == ([], "all saved states of this run are damaged, so it begins again")
 
 
 def test_a_flipped_bit_in_the_description_leads_to_the_older_copy(tmp_path: Path) -> None:
@@ -77,10 +93,10 @@ def test_the_newest_state_stays_in_memory_while_the_disk_cannot_be_written(tmp_p
         folder.touch()
         for round in (2, 3):
             assert (await add(states, run_of(), round)).startswith("the server cannot write the state: ")
-        assert b"".join(await states.read(states.find(run_of()).states[0])) == b"round 3"
+        assert b"".join(await states.read((await until_found(states, run_of())).states[0])) == b"round 3"
         folder.unlink()
         aside.rename(folder)
-        assert rounds(LoopStates(tmp_path, 5), run_of()) == [1]
+        assert [each.round for each in (await until_found(LoopStates(tmp_path, 5), run_of())).states] == [1]
         assert await add(states, run_of(), 4) == ""
         await states.close()
 
@@ -92,7 +108,7 @@ def test_another_key_never_gets_a_state(tmp_path: Path) -> None:
     states = restarted(tmp_path, [(run_of(), 1)])
     assert rounds(states, run_of("b", continue_from="a")) == [1]
     for run in (run_of(key="bob"), run_of("b", "bob", continue_from="a")):
-        assert states.find(run) == ([], "", False)
+        assert find(states, run) == ([], "", False)
 
 
 def test_saving_removes_partial_files_and_no_other_hidden_ones(tmp_path: Path) -> None:
@@ -113,4 +129,40 @@ def test_a_new_file_of_settings_begins_another_run_unless_the_script_has_written
 
     assert rounds(states, reading("cache.json")) == [3]
     assert rounds(states, reading("b.json")) == []
-    assert "because the script now reads b.json" in states.find(reading("b.json")).notice
+    assert "because the script now reads b.json" in find(states, reading("b.json")).notice
+
+
+def test_a_state_is_hashed_once_and_off_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    states = restarted(tmp_path, [(run_of(), 1)])
+    threads = []
+    file_digest = hashlib.file_digest
+
+    def recording(*arguments: Any) -> Any:
+        threads.append(threading.current_thread())
+        return file_digest(*arguments)
+
+    monkeypatch.setattr(hashlib, "file_digest", recording)
+    assert rounds(states, run_of()) == rounds(states, run_of()) == [1]
+    assert threading.current_thread() not in threads
+    assert len(threads) == 1
+
+
+def test_a_state_that_is_removed_while_it_is_verified_is_not_chosen(tmp_path: Path) -> None:
+    states = restarted(tmp_path, [(run_of(), 1), (run_of(), 2)])
+
+    async def remove_meanwhile() -> StateChoice:
+        assert states.find(run_of()) is None
+        states.remove(lambda state: state.round == 2)
+        return await until_found(states, run_of())
+
+    choice = asyncio.run(remove_meanwhile())
+    assert ([each.round for each in choice.states], choice.notice) == ([1], "")
+
+
+def test_a_state_that_is_damaged_after_it_was_verified_leads_to_the_older_copy(tmp_path: Path) -> None:
+    states = restarted(tmp_path, [(run_of(), 1), (run_of(), 2)])
+    (newest,) = find(states, run_of()).states
+    flip_a_bit(max((tmp_path / LOOPS_FOLDER).glob("*.safetensors")))
+    with pytest.raises(NotReady):
+        asyncio.run(states.read(newest))
+    assert rounds(states, run_of()) == [1]
