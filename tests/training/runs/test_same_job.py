@@ -9,6 +9,7 @@ import subprocess
 import sys
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -19,7 +20,7 @@ import paramserver as ps
 from paramserver.server.partition.store import Store
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.settings.digests import object_digest
-from paramserver.wire.errors import RunInUse
+from paramserver.wire.errors import RequestError, RunInUse
 from tests.support.callbacks import Interrupted, interrupt
 from tests.support.command_line import run_cli
 from tests.support.processes.cluster import subprocess_env
@@ -327,3 +328,50 @@ def test_a_digest_covers_constants_in_user_modules(tmp_path: Path, monkeypatch: 
 
 def test_the_digest_of_an_array_depends_on_its_values_and_not_on_its_memory_layout() -> None:
     assert object_digest(X) == object_digest(np.asfortranarray(X)) != object_digest(X[::-1])
+
+
+def nested(value: Any, depth: int = 2000) -> Any:
+    for _ in range(depth):
+        value = SimpleNamespace(inner=[{"key": value}])
+    return value
+
+
+def test_a_deeply_nested_model_continues_only_its_own_run(tmp_path: Path) -> None:
+    def train(innermost: int) -> ps.Result:
+        model: Any = Counting()
+        model.tree = nested(innermost)
+        return ps.train(model, (X, Y), steps=2, workers=0, run=tmp_path)
+
+    assert train(1).summary() == train(1).summary()
+    with pytest.raises(RequestError, match="the model has changed"):
+        train(2)
+
+
+class Endless:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Endless, (Endless(),)
+
+
+def test_an_object_without_an_end_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("paramserver.training.settings.digests.MAX_DEPTH", 100)
+    with pytest.raises(RequestError, match=r"Endless.* more than 100 levels.* run=False"):
+        object_digest(Endless())
+
+
+def test_a_refusal_names_another_python_version_instead_of_a_changed_model(tmp_path: Path) -> None:
+    def train(scale: float, rows: int = 200) -> None:
+        ps.train(Counting(scale), (X[:rows], Y[:rows]), steps=2, workers=0, run=tmp_path)
+
+    train(1.0)
+    origin = json.loads((tmp_path / "origin.json").read_text())
+    origin["identity"]["python"] = "3.9"
+    (tmp_path / "origin.json").write_text(json.dumps(origin))
+    # Equal digests need no explanation. Another scale stands in for other bytecode.
+    train(1.0)
+    with pytest.raises(
+        RequestError, match=r"the model cannot be compared.* from 3\.9 to 3\..* use Python 3\.9"
+    ) as info:
+        train(2.0)
+    assert "another job" not in str(info.value)
+    with pytest.raises(RequestError, match=r"another job: .*the data has changed.*the model cannot be compared"):
+        train(2.0, rows=199)

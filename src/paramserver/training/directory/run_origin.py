@@ -27,6 +27,8 @@ class RunIdentity(NamedTuple):
     name: str = ""
     #: What the first call knew about the data. The run keeps its defaults even if a later call sees more or less.
     profile: DataProfile = DataProfile()
+    #: The version of Python that computed `objects`, such as "3.11"; empty if it is unknown.
+    python: str = ""
 
 
 class RunOrigin(NamedTuple):
@@ -55,9 +57,9 @@ def read_origin(run: Path) -> RunOrigin:
     """
     try:
         fields = json.loads((run / ORIGIN_FILE).read_text(encoding="utf-8"))
-        job, objects, length, name, (rows, nbytes, is_sparse) = RunIdentity(**fields["identity"])
+        job, objects, length, name, (rows, nbytes, is_sparse), python = RunIdentity(**fields["identity"])
         profile = DataProfile(int(rows), int(nbytes), bool(is_sparse))
-        identity = RunIdentity(dict(job), dict(objects), dict(length), str(name), profile)
+        identity = RunIdentity(dict(job), dict(objects), dict(length), str(name), profile, str(python))
         # Accept only the length keys: they are merged into the job, and other keys could name code.
         if not all(key in LENGTH_KEYS and isinstance(n, int | float) for key, n in identity.first_length.items()):
             raise ValueError("first_length is not a number of epochs or steps")

@@ -8,6 +8,7 @@ and somebody else's directory cannot make this process run code.
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -21,7 +22,7 @@ from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import RunIdentity, read_origin
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
-from paramserver.training.settings.arguments import Arguments
+from paramserver.training.settings.arguments import Arguments, is_code
 from paramserver.wire.errors import RequestError, StateError
 from paramserver.wire.job.identity import DIGEST_PREFIX, differences, identity_of
 from paramserver.wire.job.schema import LENGTH_KEYS, Job
@@ -29,6 +30,9 @@ from paramserver.wire.logs import warn_once
 from paramserver.wire.versions import check_folder
 
 log = logging.getLogger(__name__)
+
+_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+_DISPLAY_NAMES = {"task.use": "the model", "data.source": "the data"}
 
 
 @contextmanager
@@ -55,9 +59,10 @@ def open_run(
                 before = before._replace(profile=arguments.profile)
             directory.identity = _identity(arguments, name or before.name, before)
             # A run without a name can get one when it moves to a server.
-            if differing := _differences(before._replace(name=before.name or name), directory.identity):
+            before = before._replace(name=before.name or name)
+            if differing := _differences(before, directory.identity):
                 if directory.has_work:
-                    raise RequestError(_mismatch_message(directory, differing))
+                    raise RequestError(_mismatch_message(directory, before, differing))
                 directory.start_over()
         if directory.is_new:
             directory.identity = _identity(arguments, name)
@@ -148,7 +153,7 @@ def _identity(arguments: Arguments, name: str, before: RunIdentity | None = None
     arguments.use_defaults_for(first_length, profile)
     objects = {key: [digest] for key, digest in arguments.digests().items()}
     job = with_versions(arguments.in_this_process(), arguments.access)
-    return RunIdentity(job.non_defaults(), objects, first_length, name, profile)
+    return RunIdentity(job.non_defaults(), objects, first_length, name, profile, _PYTHON)
 
 
 def _differences(before: RunIdentity, now: RunIdentity) -> list[str]:
@@ -157,8 +162,10 @@ def _differences(before: RunIdentity, now: RunIdentity) -> list[str]:
     old, new = (identity_of(job) | {"the name": repr(each.name)} for job, each in zip(jobs, (before, now), strict=True))
     old |= {key: DIGEST_PREFIX + digests[0] for key, digests in before.objects.items()}
     new |= {key: DIGEST_PREFIX + digests[0] for key, digests in now.objects.items()}
+    incomparable = _incomparable_code(before, now)
     ignored_keys = {
         "server.partitions",
+        *incomparable,
         *(key for key in now.objects if now.objects[key][0] in before.objects.get(key, ())),
     }
     for key in LENGTH_KEYS:
@@ -166,13 +173,30 @@ def _differences(before: RunIdentity, now: RunIdentity) -> list[str]:
         # Allow a longer run. Also allow a switch between epochs and steps, which the server checks by step count.
         if None in (first, second) or second > first:
             ignored_keys.add(f"train.{key}")
-    display_names = {"task.use": "the model", "data.source": "the data"}
-    return differences(
-        *({display_names.get(key, key): each[key] for key in each.keys() - ignored_keys} for each in (old, new))
+    changes = differences(
+        *({_DISPLAY_NAMES.get(key, key): each[key] for key in each.keys() - ignored_keys} for each in (old, new))
     )
+    return [*changes, *incomparable.values()]
 
 
-def _mismatch_message(directory: RunDirectory, differing: list[str]) -> str:
+def _incomparable_code(before: RunIdentity, now: RunIdentity) -> dict[str, str]:
+    """Describe, by key, the objects whose digests may differ only because another Python has compiled their code."""
+    if before.python in ("", now.python):
+        return {}
+    reason = f"cannot be compared, because Python has changed from {before.python} to {now.python}"
+    return {
+        key: f"{_DISPLAY_NAMES.get(key, key)} {reason}"
+        for key, digests in now.objects.items()
+        if is_code(key) and key in before.objects and digests[0] not in before.objects[key]
+    }
+
+
+def _mismatch_message(directory: RunDirectory, before: RunIdentity, differing: list[str]) -> str:
+    if differing == [*_incomparable_code(before, directory.identity).values()]:
+        return (
+            f"the run in {directory.path} cannot continue: {'; '.join(differing)}. To continue it, use Python "
+            f"{before.python}. To train with this version, choose another directory; the run stays as it is"
+        )
     return (
         f"{directory.path} has the run of another job: {'; '.join(differing)}. To continue that run, use its settings "
         "and files again. To train the new job, give it another directory; the run stays as it is"

@@ -182,9 +182,8 @@ class Arguments:
 
     def code_digests(self) -> dict[str, str]:
         """Return the `digests` of the model and the methods."""
-        return {
-            ".".join(job_key): object_digest(value) for job_key, value in self._objects.items() if _is_code(*job_key)
-        }
+        by_key = {".".join(job_key): value for job_key, value in self._objects.items()}
+        return {key: object_digest(value) for key, value in by_key.items() if is_code(key)}
 
     def _tables(self) -> Iterator[tuple[str, Source]]:
         """Yield the tables among the objects, with the chosen columns only, by their key in the section `data`."""
@@ -204,7 +203,7 @@ class Arguments:
         """Whether the model and its data can be sent to worker processes."""
         try:
             for (section, key), value in self._objects.items():
-                if _is_code(section, key) or isinstance(value, Examples):
+                if is_code(f"{section}.{key}") or isinstance(value, Examples):
                     session_objects.pickled(value)
         except ModelError:
             return False
@@ -481,9 +480,9 @@ def _job_key_of_method(argument: str, value: Any) -> tuple[str, str] | None:
     return None
 
 
-def _is_code(section: str, key: str) -> bool:
-    """Return whether a key of the job names the model or a method."""
-    return f"{section}.{key}" in ("task.use", *METHODS)
+def is_code(key: str) -> bool:
+    """Return whether a key of the job, such as `task.use`, names the model or a method."""
+    return key in ("task.use", *METHODS)
 
 
 def _write_object(folder: Path, section: str, key: str, value: Any) -> str:

@@ -4,6 +4,8 @@ They tell whether a call of `train` matches the job in a run directory. Pickles 
 from process to process. A digest covers the user's code, with the constants and functions that it refers to, and the
 attributes of an object. It leaves out what a continued run does not depend on: the trained tensors of a PyTorch
 module, which come from the snapshot, and the state of random generators.
+
+Code is hashed as bytecode, so its digests can be compared only within one minor version of Python.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import hashlib
 import os
 import random
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping
 from contextlib import suppress
 from importlib import import_module
 from importlib.machinery import ModuleSpec
@@ -27,9 +29,13 @@ import numpy as np
 from paramserver.models.examples import Examples, tree_leaves
 from paramserver.models.loading.import_path import is_installed
 from paramserver.tabular.source import COLUMN_ATTRIBUTES, Source
+from paramserver.wire.errors import RequestError
 
 #: Number of examples that are compared for a data set that reads its own files.
 SAMPLE_SIZE = 64
+
+#: Maximum nesting of an object. Without a limit, one that creates new parts without end would use up the memory.
+MAX_DEPTH = 200_000
 
 #: Arrays are hashed in blocks of about this size, so that a strided one is never copied as a whole.
 _BLOCK_BYTES = 1 << 24
@@ -40,11 +46,12 @@ _BATCH_NORM_BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
 
 
 def object_digest(value: Any) -> str:
-    """Return the digest of a model, a method or any other object."""
-    try:
-        return _Digests().of(value).hex()
-    except RecursionError:
-        return _Digests().of(type(value).__qualname__).hex()
+    """Return the digest of a model, a method or any other object.
+
+    Raises:
+        RequestError: if it is nested more deeply than `MAX_DEPTH`.
+    """
+    return _Digests().of(value).hex()
 
 
 def table_digest(table: Source) -> str:
@@ -76,46 +83,80 @@ class _Digests:
         self._known: dict[int, tuple[Any, bytes]] = {}
 
     def of(self, value: Any) -> bytes:
+        """Return the digest of an object. An explicit stack allows nesting beyond Python's recursion limit."""
+        if (digest := self._at_once(value)) is not None:
+            return digest
+        stack = [self._compute(value)]
+        while True:
+            try:
+                part = next(stack[-1]) if digest is None else stack[-1].send(digest)
+            except StopIteration as finished:
+                stack.pop()
+                digest = bytes(finished.value)
+                if not stack:
+                    return digest
+                continue
+            if (digest := self._at_once(part)) is None:
+                stack.append(self._compute(part))
+            if len(stack) > MAX_DEPTH:
+                raise RequestError(
+                    f"an object of type {type(value).__qualname__} is nested more than {MAX_DEPTH} levels deep, so it "
+                    "cannot be compared with that of an earlier run. Pass run=False to train without a run directory"
+                )
+
+    def _at_once(self, value: Any) -> bytes | None:
+        """Return the digest of a primitive value or a known object; None for any other."""
         if type(value) in _PRIMITIVE_TYPES:
             return hashlib.sha256(repr(value).encode(errors="replace")).digest()[:16]
-        if id(value) not in self._known:
-            self._known[id(value)] = value, b""
-            digest = hashlib.sha256()
-            for part in self._parts(value):
-                digest.update(part if isinstance(part, memoryview) else self.of(part))
-            self._known[id(value)] = value, digest.digest()[:16]
+        return self._known[id(value)][1] if id(value) in self._known else None
+
+    def _compute(self, value: Any) -> Generator[Any, bytes, bytes]:
+        """Return the digest of a new object. Yields each object whose digest it needs, and is sent that digest."""
+        self._known[id(value)] = value, b""
+        # Sort by digest, because the order of a set or a dictionary may differ between processes.
+        digests = {}
+        parts: Iterator[Any]
+        is_set = isinstance(value, set | frozenset)
+        if is_set or type(value) in (dict, MappingProxyType):
+            keys = [*value]
+            for key in keys:
+                digests[id(key)] = yield key
+            keys.sort(key=lambda key: digests[id(key)])
+            parts = (part for key in keys for part in ([digests[id(key)]] if is_set else [key, value[key]]))
+        else:
+            parts = _parts(value)
+        digest = hashlib.sha256()
+        for part in parts:
+            digest.update(part if isinstance(part, memoryview) else (yield part))
+        self._known[id(value)] = value, digest.digest()[:16]
         return self._known[id(value)][1]
 
-    def _parts(self, value: Any) -> Iterator[Any]:
-        """Yield the parts of an object: other objects, or raw bytes as a memoryview."""
-        torch = sys.modules.get("torch")
-        if isinstance(value, np.ndarray | np.generic):
-            yield from _array_parts(np.asarray(value))
-        elif type(value) in (list, tuple):
-            yield from value
-        elif isinstance(value, set | frozenset):
-            # Sort the digests, because a set's iteration order differs between processes.
-            yield from sorted(map(self.of, value))
-        elif type(value) in (dict, MappingProxyType):
-            yield from (part for key in sorted(value, key=self.of) for part in (key, value[key]))
-        elif isinstance(value, FunctionType):
-            yield from _function_parts(value)
-        elif isinstance(value, CodeType):
-            yield from (value.co_code, value.co_names, value.co_consts)
-        elif isinstance(value, type):
-            yield from _class_parts(value)
-        elif isinstance(value, ModuleType):
-            yield value.__name__
-            if not _is_installed(value.__name__):
-                yield {name: each for name, each in vars(value).items() if not name.startswith("__")}
-        elif isinstance(value, _IGNORED_TYPES) or (torch is not None and isinstance(value, torch.Generator)):
-            yield type(value).__name__
-        elif torch is not None and isinstance(value, torch.Tensor):
-            yield from _tensor_parts(value, torch)
-        elif torch is not None and isinstance(value, torch.nn.Module):
-            yield from _module_parts(getattr(value, "_orig_mod", value), torch)
-        else:
-            yield from _instance_parts(value)
+
+def _parts(value: Any) -> Iterator[Any]:
+    """Yield the parts of anything but a set or a dictionary: other objects, or raw bytes as a memoryview."""
+    torch = sys.modules.get("torch")
+    if isinstance(value, np.ndarray | np.generic):
+        yield from _array_parts(np.asarray(value))
+    elif type(value) in (list, tuple):
+        yield from value
+    elif isinstance(value, FunctionType):
+        yield from _function_parts(value)
+    elif isinstance(value, CodeType):
+        yield from (value.co_code, value.co_names, value.co_consts)
+    elif isinstance(value, type):
+        yield from _class_parts(value)
+    elif isinstance(value, ModuleType):
+        yield value.__name__
+        if not _is_installed(value.__name__):
+            yield {name: each for name, each in vars(value).items() if not name.startswith("__")}
+    elif isinstance(value, _IGNORED_TYPES) or (torch is not None and isinstance(value, torch.Generator)):
+        yield type(value).__name__
+    elif torch is not None and isinstance(value, torch.Tensor):
+        yield from _tensor_parts(value, torch)
+    elif torch is not None and isinstance(value, torch.nn.Module):
+        yield from _module_parts(getattr(value, "_orig_mod", value), torch)
+    else:
+        yield from _instance_parts(value)
 
 
 def _array_parts(array: np.ndarray[Any, Any]) -> Iterator[Any]:
