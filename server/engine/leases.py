@@ -61,6 +61,9 @@ class ShardState:
     since: float = 0.0
     #: Number of consecutive workers that died while computing its current step.
     deaths: int = 0
+    #: How often a worker fell silent while computing its current step, and when that first happened.
+    silences: int = 0
+    first_silence_at: float = 0.0
 
     def assign(self, step: int) -> None:
         """Note that the holder begins to work on a step."""
@@ -86,12 +89,12 @@ class ShardState:
         self.missed += 1
         self.loss = math.nan
         self.samples = 0
-        self.deaths = 0
+        self.deaths = self.silences = 0
 
     def _complete_assignment(self) -> None:
         self.busy = False
         self.is_loaded = True
-        self.deaths = 0
+        self.deaths = self.silences = 0
 
 
 @dataclass(slots=True)
@@ -326,7 +329,7 @@ class Leases:
             shard.busy = False
             shard.is_reserved = False
             shard.since = now
-            shard.deaths = 0
+            shard.deaths = shard.silences = 0
 
     def leave(self, name: str, reason: str, effects: list[Effect], now: float, died: bool = False) -> None:
         """Remove a worker, and end its leases."""

@@ -7,6 +7,9 @@ so without a limit the job would block the server forever. Only consecutive deat
 count. If workers die at random, for example because spot instances end, they reach the limit only if a step takes
 longer than most workers live. Such a job cannot progress.
 
+Silence is not counted as a death, because a slow network causes it too. But a step that always blocks the heartbeats
+would be repeated forever. So repeated silence at one step fails the job once it has lasted for `server.absent_s`.
+
 This module imports no grpc, no threading, no time and no random.
 """
 
@@ -17,8 +20,10 @@ from collections.abc import Iterator
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Code, Effect
 from paramserver.server.engine.health.waiting import name_of_work
+from paramserver.server.engine.leases import ShardState
 from paramserver.server.engine.stopping import explain_divergence
 from paramserver.server.engine.view import SupervisionView, TrainingView
+from paramserver.wire.logs import duration
 
 #: The job fails after this many consecutive deaths at one step of a shard. If workers die at random in half of their
 #: steps, one step in a thousand reaches this limit.
@@ -26,13 +31,13 @@ MAX_DEATHS = 10
 
 
 def expire_leases(engine: SupervisionView, effects: list[Effect], now: float) -> Iterator[ev.Broken]:
-    """End the leases of silent and stuck workers. A death that fails the job is yielded before its leases end."""
+    """End the leases of silent and stuck workers. A silence that fails the job is yielded before its leases end."""
     leases, deadlines = engine.leases, engine.deadlines
     deadlines.measure(leases.workers.values(), now)
     on_time = deadlines.on_time_workers(leases.workers, now)
     for name, worker in leases.workers.items():
         if reason := deadlines.why_silent(name, worker, now):
-            if broken := record_death(engine, name, reason):
+            if broken := _record_silence(engine, name, reason, now):
                 yield broken
             leases.revoke_all(name, reason, effects, now)
         elif reason := deadlines.why_stuck(name, leases, on_time, now):
@@ -44,27 +49,52 @@ def expire_leases(engine: SupervisionView, effects: list[Effect], now: float) ->
 
 def record_death(engine: SupervisionView, name: str, reason: str) -> ev.Broken | None:
     """Count a death against the shards that the worker was computing. The job fails if a step has killed too many."""
-    worker = engine.leases.workers.get(name)
-    if worker is None:
-        return None
     # Never fail a program's job over crashes: the user restarts its workers and can see why they died.
     may_fail = engine.job.program is None and not engine.ended
     broken = None
-    for shard in sorted(worker.shards):
-        state = engine.leases.shards[shard]
-        if not state.busy:
-            continue
+    for state, work in _record_lost_work(engine, name):
         state.deaths += 1
-        validates = worker.validates and (shard == 0 or engine.is_paused_for_scores)
-        work = name_of_work(engine.phase, engine.clocks[shard], engine.is_finishing, validates)
-        worker.lost_at = worker.lost_at or work
         if may_fail and broken is None and state.deaths >= MAX_DEATHS:
             broken = ev.Broken(
-                f"{MAX_DEATHS} workers in a row died at {work} of shard {shard}, the last was worker {name}: {reason}. "
+                f"{MAX_DEATHS} workers in a row died at {work}, the last was worker {name}: {reason}. "
                 "The model or the data probably kills the process, for example because memory runs out or a C library "
                 "crashes"
             )
     return broken
+
+
+def _record_silence(engine: SupervisionView, name: str, reason: str, now: float) -> ev.Broken | None:
+    """Count a silence against the shards that the worker was computing. The job fails if a step stalls for too long."""
+    broken = None
+    for state, work in _record_lost_work(engine, name):
+        if not state.silences:
+            state.first_silence_at = now
+        state.silences += 1
+        stalled_s = now - state.first_silence_at
+        is_stalled = state.silences >= MAX_DEATHS and 0 < engine.job.server.absent_s <= stalled_s
+        if is_stalled and broken is None and not engine.ended:
+            broken = ev.Broken(
+                f"workers fell silent {state.silences} times in a row at {work}, over {duration(stalled_s)}; the last "
+                f"time, {reason}. The network may be too slow, or the step may freeze the process, for example "
+                "because memory runs out. If workers need this long, set a higher server.lease_s"
+            )
+    return broken
+
+
+def _record_lost_work(engine: SupervisionView, name: str) -> list[tuple[ShardState, str]]:
+    """Note where a worker was lost. Return the shards that it was computing, each with a description of the work."""
+    worker = engine.leases.workers.get(name)
+    if worker is None:
+        return []
+    lost = []
+    for shard in sorted(worker.shards):
+        state = engine.leases.shards[shard]
+        if state.busy:
+            validates = worker.validates and (shard == 0 or engine.is_paused_for_scores)
+            work = name_of_work(engine.phase, engine.clocks[shard], engine.is_finishing, validates)
+            worker.lost_at = worker.lost_at or work
+            lost.append((state, f"{work} of shard {shard}"))
+    return lost
 
 
 def refuse(engine: TrainingView, refusal: ev.Refuse, effects: list[Effect], now: float) -> ev.Broken | None:

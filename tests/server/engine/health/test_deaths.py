@@ -119,17 +119,52 @@ def test_workers_that_leave_cleanly_do_not_count_as_dead() -> None:
     assert not fleet.engine.ended
 
 
-def test_workers_that_fall_silent_at_a_step_count_too() -> None:
+def fall_silent(fleet: Fleet, silent_s: float, returns: bool) -> None:
+    """The worker that has work loses its lease. Then it returns, or another worker starts."""
+    worker, _ = fleet.work.popitem()
+    fleet.now += silent_s
+    fleet.feed(ev.Tick())
+    assert not fleet.engine.workers[worker].alive
+    if returns:
+        fleet.feed(ev.Pulled(worker))
+    else:
+        fleet.start()
+
+
+def training_fleet() -> Fleet:
     fleet = Fleet(1)
     while fleet.engine.phase != "train":
         fleet.act(min(fleet.work))
+    return fleet
+
+
+def test_a_worker_that_returns_from_silence_has_not_died() -> None:
+    fleet = training_fleet()
+    for _ in range(2 * MAX_DEATHS):
+        fall_silent(fleet, fleet.engine.job.server.lease_s + 1, returns=True)
+        assert not fleet.engine.ended, fleet.engine.reason
+    fleet.die("w1")
+    assert not fleet.engine.ended, fleet.engine.reason
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_step_at_which_workers_always_fall_silent_ends_the_job(returns: bool) -> None:
+    fleet = training_fleet()
     for _ in range(MAX_DEATHS):
         assert not fleet.engine.ended
-        fleet.now += 60
-        fleet.feed(ev.Tick())
-        fleet.start()
+        fall_silent(fleet, fleet.engine.job.server.absent_s / 2, returns)
     assert fleet.engine.phase == "failed"
-    assert "was silent for 60.0 s" in fleet.engine.reason
+    assert fleet.engine.reason.startswith(f"workers fell silent {MAX_DEATHS} times in a row at step 0 of shard 0")
+    assert "server.lease_s" in fleet.engine.reason
+
+
+def test_silences_at_different_steps_do_not_add_up() -> None:
+    fleet = training_fleet()
+    for step in range(2 * MAX_DEATHS):
+        fall_silent(fleet, fleet.engine.job.server.absent_s / 2, returns=True)
+        while min(fleet.engine.clocks) == step:
+            fleet.act("w1")
+    assert not fleet.engine.ended
 
 
 @pytest.mark.parametrize("seed", range(5))
