@@ -1,9 +1,19 @@
-"""Train PyTorch, JAX, numpy and tabular models on several processes or machines.
+"""A parameter server: train a model on several processes or machines.
+
+A worker pulls the parameters from a server, and pushes its gradient:
 
     import paramserver as ps
 
+    with ps.connect("127.0.0.1:50051", "mine", init=init, workers=2, rank=rank, steps=300, learning_rate=0.1) as server:
+        for step in server.steps():
+            server.push(gradient(server.pull(), step), samples=32)
+
+In a job, you name a model and its data, and paramserver runs the loop:
+
     result = ps.train("mlp", (X, y), epochs=20)
     result.predict(X_new)
+
+To keep your own PyTorch loop, use `paramserver.torch.join`.
 
 The names in `__init__.pyi` are the public interface. Every other module may change between versions.
 """
