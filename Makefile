@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check docs chaos test-all simulate wheel oldest browser compose kubernetes windows bench large-data large-model proto formats clean
+.PHONY: help setup demo test check docs chaos test-all simulate wheel oldest browser compose kubernetes windows gpu bench large-data large-model proto formats clean
 
 # Targets marked with ### are those that a newcomer needs first.
 help:
@@ -65,8 +65,8 @@ JOB ?= examples/chaos.toml
 chaos: $(READY) ### train JOB (a job file or a script) twice, once with 50 kill -9, and compare the bits
 	$(BIN)/python -m tests.chaos $(JOB) --kills 50
 
-test-all: $(VENV)/.with-frameworks ## all tests that need no Docker, Kubernetes or Wine, and 1,000 simulated runs (an hour)
-	$(PYTEST) -ra -m 'not (compose or kubernetes or windows)'
+test-all: $(VENV)/.with-frameworks ## all tests that need no Docker, Kubernetes, Wine or GPU, and 1,000 simulated runs (an hour)
+	$(PYTEST) -ra -m 'not (compose or kubernetes or windows or gpu)'
 	$(BIN)/python -m tests.simulation --seeds 1000
 
 SEEDS ?= 10000
@@ -110,6 +110,11 @@ windows: .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, 
 .venv-windows/.ready: pyproject.toml tests/platforms/set_up_wine.sh | $(READY)
 	PYTHON=$(BIN)/python tests/platforms/set_up_wine.sh .venv-windows
 	touch $@
+
+gpu: $(VENV)/.with-pytorch ## train scripts on NVIDIA GPUs: a device for each process, and the same bits after a kill
+	@$(BIN)/python -c 'import torch; exit(not torch.cuda.is_available())' \
+	    || { echo "make gpu needs an NVIDIA GPU, and PyTorch sees none here. No test has run." >&2; exit 1; }
+	$(BIN)/python -m pytest -ra -m gpu tests/torch
 
 bench: $(VENV)/.with-peers ## time the rounds and update the docs; NAME=network, memory, clicks or durability measures that instead
 	$(BIN)/python -m benchmarks$(NAME:%=.%) --write

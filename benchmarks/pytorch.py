@@ -106,7 +106,7 @@ def launch(stack: ExitStack, folder: Path, set_up: SetUp, ways: Sequence[str]) -
     if set_up.machines == 1:
         started = []
         for rank in range(1 if "join" in ways else set_up.processes):
-            variables = child_environment({"GLOO_SOCKET_IFNAME": "lo", "LOCAL_RANK": str(rank)})
+            variables = child_environment({"GLOO_SOCKET_IFNAME": "lo", "PARAMSERVER_LOCAL_RANK": str(rank)})
             process = subprocess.Popen(
                 command if "join" in ways else [sys.executable, *script], cwd=folder, env=variables
             )

@@ -111,7 +111,7 @@ def main() -> None:
     """Do the turns."""
     folder, settings, ways = Path(sys.argv[1]), SimpleNamespace(**json.loads(sys.argv[2])), sys.argv[3:]
     machine, world = int(os.environ.get("MACHINE", "0")), settings.machines * settings.processes
-    rank = machine * settings.processes + int(os.environ["LOCAL_RANK"])
+    rank = machine * settings.processes + int(os.environ["PARAMSERVER_LOCAL_RANK"])
     if "ddp" in ways:
         distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=world)
     with (folder / f"steps-{rank}.txt").open("a", encoding="utf-8", buffering=1) as file:

@@ -76,5 +76,5 @@ def _victims(launcher: int) -> dict[str, int]:
             if "paramserver.server" in child.cmdline():
                 victims["server"] = child.pid
             elif "PARAMSERVER_PROCESS" in (environment := child.environ()):
-                victims[f"worker-{environment['LOCAL_RANK']}"] = child.pid
+                victims[f"worker-{environment['PARAMSERVER_LOCAL_RANK']}"] = child.pid
     return victims

@@ -60,6 +60,26 @@ def test_each_visible_gpu_gets_a_process(
     assert cores.automatic_processes() == expected
 
 
+@pytest.mark.parametrize(
+    ("listed", "expected"),
+    [
+        (None, ["0", "1"]),
+        (None, ["0,1"]),
+        ("3,GPU-1f", ["3", "GPU-1f", "3"]),
+        ("4,5,6,7", ["4,6", "5,7"]),
+        ("", ["", ""]),
+    ],
+)
+def test_the_allowed_gpus_are_divided_among_the_processes(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, listed: str | None, expected: list[str]
+) -> None:
+    for name in ("nvidia2", "nvidia5"):
+        write(tmp_path / "dev" / name)
+    if listed is not None:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", listed)
+    assert [",".join(cores.gpus_of(number, len(expected))) for number in range(len(expected))] == expected
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has control groups")
 def test_available_memory_follows_a_parents_limit_and_counts_the_cache_as_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -15,6 +15,7 @@ from typing import Any, cast
 
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.import_path import program_path
+from paramserver.system.cores import LOCAL_RANK_VARIABLE
 from paramserver.system.linux.malloc import NO_TCACHE_ENVIRONMENT
 from paramserver.system.mapped_files import FileView
 from paramserver.system.processes import start_module
@@ -39,7 +40,7 @@ _RESTART_POLL_INTERVAL_S = 0.02
 
 
 class ComputingProcess(Supervised):
-    """One child process, which ends with the thread that has started it. `LOCAL_RANK` tells it its number."""
+    """One child process, which ends with the thread that has started it. `local_rank` tells it its number."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -60,7 +61,12 @@ class ComputingProcess(Supervised):
                 stdin=subprocess.DEVNULL,
                 pass_fds=[other.fileno()],
                 # Disable buffering, or the model's output would be lost when the process gets SIGKILL.
-                env=NO_TCACHE_ENVIRONMENT | os.environ | {"LOCAL_RANK": str(self.number), "PYTHONUNBUFFERED": "1"},
+                env={
+                    **NO_TCACHE_ENVIRONMENT,
+                    **os.environ,
+                    LOCAL_RANK_VARIABLE: str(self.number),
+                    "PYTHONUNBUFFERED": "1",
+                },
             )
         self._setup: Setup | None = None
         with contextlib.suppress(ConnectionError):

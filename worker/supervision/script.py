@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from paramserver.system.cores import script_processes, visible_gpus
 from paramserver.system.processes import start_command
-from paramserver.system.supervisor import ONE_THREAD, Supervisor, child_environment
+from paramserver.system.supervisor import Supervisor
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job
@@ -32,6 +32,7 @@ from paramserver.worker.project import (
     written_files_text,
 )
 from paramserver.worker.supervision.context import WorkerContext, in_background
+from paramserver.worker.supervision.environment import script_environment
 from paramserver.worker.supervision.own_copy import why_refused
 from paramserver.worker.supervision.pipes import NOTICE, RESTART_EXIT_STATUS, STDERR, STDOUT, PipedProcess
 
@@ -42,8 +43,6 @@ SHUTDOWN_GRACE_S = 10.0
 _OTHERS_GRACE_S = 10.0
 
 _RETRY_DELAY_S = 0.5
-
-_STARTUP_FOLDER = str(Path(__file__).with_name("startup"))
 
 T = TypeVar("T")
 
@@ -76,16 +75,6 @@ class ScriptProcess(PipedProcess):
         #: When the process ended without being restarted; infinite until then.
         self.ended_at = math.inf
         self._stderr_tail = b""
-        # With a single process, inherit LOCAL_RANK: a launcher such as torchrun starts one such worker per GPU.
-        rank = os.environ.get("LOCAL_RANK", "0") if context.options.processes == 1 else str(self._number)
-        variables = {
-            "PARAMSERVER_SERVER": context.options.server,
-            "PARAMSERVER_JOB": self._job_id,
-            "PARAMSERVER_PROCESS": self.id,
-        }
-        variables |= {"LOCAL_RANK": rank, **dict.fromkeys(ONE_THREAD, str(script.threads)), **context.environment}
-        variables["PARAMSERVER_SHARDS"] = str(script.shards)
-        variables["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP_FOLDER, os.environ.get("PYTHONPATH")]))
         folder = self._folder
         file = self._job.task.use
         if (
@@ -96,7 +85,8 @@ class ScriptProcess(PipedProcess):
             file = str(folder / file)
             folder = Path.cwd()
         target = ("-m", script.module) if script.module else ("--", file)
-        popen_options = self._popen_options({"PYTHONHASHSEED": "0"} | child_environment(variables), folder)
+        environment = script_environment(context, script, self._job_id, self.id, self._number)
+        popen_options = self._popen_options(environment, folder)
         return start_command([sys.executable, *target, *script.arguments], **popen_options)
 
     def report(self, main: str, reports_exit: bool) -> pb.ProcessReport:

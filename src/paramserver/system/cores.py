@@ -14,6 +14,10 @@ from pathlib import Path, PurePosixPath
 
 _ROOT = Path("/")
 
+#: Numbers the processes of a machine from 0. The usual name, LOCAL_RANK, makes libraries start `torch.distributed`.
+LOCAL_RANK_VARIABLE = "PARAMSERVER_LOCAL_RANK"
+_LOCAL_RANK_VARIABLES = LOCAL_RANK_VARIABLE, "LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "SLURM_LOCALID"
+
 #: Lets another process use this core.
 yield_core: Callable[[], None] = getattr(os, "sched_yield", partial(time.sleep, 0))
 
@@ -66,6 +70,19 @@ def visible_gpus() -> int:
     """Return the number of NVIDIA GPUs that this process sees, without loading a driver or a framework."""
     listed = listed_gpus()
     return len(gpu_devices() if listed is None else listed)
+
+
+def gpus_of(number: int, processes: int) -> list[str]:
+    """Return the visible GPUs that belong to one of a machine's processes. They are shared if there are too few."""
+    listed = listed_gpus()
+    gpus = [str(index) for index in range(len(gpu_devices()))] if listed is None else listed
+    return gpus[number % len(gpus) :: processes] if gpus else []
+
+
+def local_rank() -> int:
+    """Return the number of this process on its machine, as this package or another launcher has set it; else 0."""
+    numbers = (os.environ.get(name, "") for name in _LOCAL_RANK_VARIABLES)
+    return int(next(filter(str.isdecimal, numbers), "0"))
 
 
 def automatic_processes() -> int:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from paramserver.system.cores import LOCAL_RANK_VARIABLE
 from paramserver.system.linux.malloc import NO_TCACHE_ENVIRONMENT
 from paramserver.system.processes import RUN_VARIABLE, start_module
 
@@ -102,7 +103,7 @@ class LocalProcess(Supervised):
     def _rank(self) -> dict[str, str]:
         """Return the environment variable that a worker uses to choose one of several GPUs."""
         kind, _, number = self.name.partition("-")
-        return {"LOCAL_RANK": number} if kind == "worker" else {}
+        return {LOCAL_RANK_VARIABLE: number} if kind == "worker" else {}
 
     def _start(self) -> subprocess.Popen[bytes]:
         with self._log.open("ab") as log:

@@ -47,7 +47,7 @@ _MODULES = {
 _CLIENT = ("paramserver.cli.app", *_WORKER)
 
 #: Variables that no import reads. Any other difference in the environment needs another fork server.
-_READ_LATER = "PYTEST_CURRENT_TEST", "LOCAL_RANK", KEY_VARIABLE, RUN_VARIABLE
+_READ_LATER = "PYTEST_CURRENT_TEST", "PARAMSERVER_LOCAL_RANK", KEY_VARIABLE, RUN_VARIABLE
 _MAX_SERVERS = 16
 
 

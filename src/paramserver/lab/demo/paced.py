@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from paramserver.models.batches import Batch
 from paramserver.models.model import Params
+from paramserver.system.cores import LOCAL_RANK_VARIABLE
 from paramserver.tabular.models.linear import LinearRegression
 
 #: Name of the model in a job.
@@ -24,7 +25,6 @@ class PacedRegression(LinearRegression):
 
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss and its gradient after a pause."""
-        # Local workers get their number in `LOCAL_RANK`, so that each can choose its GPU.
-        is_slow = os.environ.get("LOCAL_RANK") == str(self.slow_worker)
+        is_slow = os.environ.get(LOCAL_RANK_VARIABLE) == str(self.slow_worker)
         time.sleep(self.slow_seconds if is_slow else self.seconds)
         return super().loss_and_grad(params, batch)

@@ -16,6 +16,7 @@ from paramserver.launch.ranks.rendezvous import Answer, Locate, Reporter
 from paramserver.launch.ranks.roles import Member, WorkerPlan
 from paramserver.launch.ranks.roster import RANK_TIMEOUT_S
 from paramserver.system.cores import (
+    LOCAL_RANK_VARIABLE,
     automatic_processes,
     bind_to_cores,
     bound_cores,
@@ -204,7 +205,7 @@ class Rank:
         options += "--base", str(self._base), "--unrestricted", "--accept-code"
         # Set this thread's CPU affinity, which the worker inherits.
         bind_to_cores(plan.cores)
-        environment = {"LOCAL_RANK": "0"}
+        environment = {LOCAL_RANK_VARIABLE: "0"}
         if plan.gpus:
             environment["CUDA_VISIBLE_DEVICES"] = ",".join(plan.gpus)
         return LocalProcess(name, self._logs, "paramserver.worker", *options, key=key, environment=environment)

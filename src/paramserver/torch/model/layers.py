@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from typing import Any
 
 import torch
+
+from paramserver.system.cores import local_rank
 
 
 def without_compiler(module: torch.nn.Module) -> torch.nn.Module:
@@ -49,7 +50,9 @@ def _normalise_single(part: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -
         part.eval()
 
 
-def default_device() -> str:
-    """Return a GPU for this process, or else the CPU. A machine's GPUs go to its workers round-robin."""
+def device_for(requested: str) -> str:
+    """Return the device of this process. By default and for "cuda", a machine's GPUs go to its processes in turn."""
+    if requested not in ("", "cuda"):
+        return requested
     count = torch.cuda.device_count()
-    return f"cuda:{int(os.environ.get('LOCAL_RANK', 0)) % count}" if count else "cpu"
+    return f"cuda:{local_rank() % count}" if count else requested or "cpu"

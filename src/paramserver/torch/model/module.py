@@ -27,7 +27,7 @@ from paramserver.torch.arithmetic import enable_determinism, sample
 from paramserver.torch.model.embeddings.stand_in import check_not_loaded
 from paramserver.torch.model.embeddings.weights import check_meta_tensors, copy_without_rows, sparse_weights
 from paramserver.torch.model.examples import TorchExamples, examples_of, inputs_of
-from paramserver.torch.model.layers import default_device, evaluation_note, parts_in_evaluation, without_compiler
+from paramserver.torch.model.layers import device_for, evaluation_note, parts_in_evaluation, without_compiler
 from paramserver.torch.model.loss_names import describe_loss
 from paramserver.torch.model.objective import Objective, as_numpy, output_tensor
 from paramserver.torch.model.placement import OnDevice, is_like, running_statistics, theta_tensors
@@ -411,7 +411,7 @@ class TorchModule(FrameworkModel):
 
     def sample(self) -> Sample:
         """Return a sample of PyTorch's arithmetic on this model's device."""
-        return sample(torch.device(self._device or default_device()))
+        return sample(torch.device(device_for(self._device)))
 
     @contextmanager
     def _evaluating(self, params: Params, seed: int) -> Iterator[OnDevice]:
@@ -433,7 +433,7 @@ class TorchModule(FrameworkModel):
             torch.set_num_threads(1)
         if self._placed is None:
             # Not a copy: the loss may use the module too, for example for a penalty.
-            device = self._device or default_device()
+            device = device_for(self._device)
             enable_determinism(torch.device(device))
             self._placed = OnDevice(self._module, self._frozen_parts, device)
         return self._placed

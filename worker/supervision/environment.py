@@ -1,0 +1,37 @@
+"""The environment variables of a script's process: its job, its threads and its GPU."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from paramserver.system.cores import LOCAL_RANK_VARIABLE, gpus_of, local_rank
+from paramserver.system.supervisor import ONE_THREAD, child_environment
+from paramserver.wire.job.schema import ScriptSection
+from paramserver.worker.supervision.context import WorkerContext
+
+_STARTUP_FOLDER = str(Path(__file__).with_name("startup"))
+
+#: torchrun, mpirun and srun set these for the worker. In a script, they would make libraries such as Accelerate start
+#: `torch.distributed`, and wait for ranks that do not exist.
+_RANK_VARIABLES = {"RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "TORCHELASTIC_RUN_ID", "SLURM_PROCID"}
+_RANK_VARIABLES |= {"PMI_RANK", "PMI_SIZE", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE"}
+
+
+def script_environment(
+    context: WorkerContext, script: ScriptSection, job_id: str, name: str, number: int
+) -> dict[str, str]:
+    """Return the environment of the worker's process with this name and number."""
+    processes = context.options.processes
+    if processes == 1:
+        # A launcher such as torchrun starts one such worker for each GPU.
+        number = local_rank()
+    variables = {"PARAMSERVER_SERVER": context.options.server, "PARAMSERVER_JOB": job_id, "PARAMSERVER_PROCESS": name}
+    variables |= {LOCAL_RANK_VARIABLE: str(number), **dict.fromkeys(ONE_THREAD, str(script.threads))}
+    variables |= context.environment
+    variables["PARAMSERVER_SHARDS"] = str(script.shards)
+    variables["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP_FOLDER, os.environ.get("PYTHONPATH")]))
+    if gpus := gpus_of(number, processes):
+        variables["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)
+    environment = {"PYTHONHASHSEED": "0"} | child_environment(variables)
+    return {key: value for key, value in environment.items() if key not in _RANK_VARIABLES}
