@@ -75,12 +75,17 @@ class SelfSubmittedJob:
                 self._is_known.set()
             self._report.job_id = self.job_id
             self._report.attempt = answer.attempt
-        elif answer.HasField("ended") and answer.ended.status != pb.JOB_STATE_DONE:
+        elif answer.HasField("ended") and self._ends_this_process(answer.ended):
             raise JobFailed(f"the job was {enum_name(pb.JobState, answer.ended.status)}: {answer.ended.reason}")
         elif not self._is_closed.wait(10 * _REPORT_INTERVAL_S):
             # Resubmit: the server has lost the job, or the job ended without this process. A queued job keeps its
             # position.
             self._client.submit(self._job, self.job_id, name=self._job_name)
+
+    def _ends_this_process(self, ended: pb.JobEnded) -> bool:
+        # If an interrupted program is started again at once, the job may fail for lack of processes just then.
+        is_earlier_failure = ended.status == pb.JOB_STATE_FAILED and not self._is_known.is_set()
+        return ended.status != pb.JOB_STATE_DONE and not is_earlier_failure
 
     def close(self, status: int) -> None:
         """Report the end of the loop to the server as if this process had exited with `status`."""
