@@ -149,7 +149,7 @@ SYSTEM_MODULES = {"fcntl", "resource", "termios", "pwd", "grp", "msvcrt", "_wina
 PORTABLE = {
     "os": """PathLike _exit access chdir close cpu_count devnull dup dup2 environ fdopen fsdecode fsencode fspath fstat
         fsync getcwd getpid path pathsep read scandir sep stat stat_result strerror truncate urandom utime walk
-        O_RDWR O_TRUNC O_WRONLY R_OK W_OK""",
+        O_CREAT O_RDWR O_TRUNC O_WRONLY R_OK W_OK""",
     "signal": "SIGINT SIGTERM SIG_DFL SIG_IGN Signals getsignal signal",
     "mmap": "ACCESS_COPY ACCESS_READ PAGESIZE mmap",
 }

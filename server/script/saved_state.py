@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from paramserver.wire.job.identity import FILE_PREFIX, differences
+from paramserver.wire.job.identity import FILE_PREFIX, WRITTEN, differences
 
 
 class RunIdentity(BaseModel, frozen=True):
@@ -92,4 +92,4 @@ def choose(run: RunIdentity, saved: Sequence[SavedState]) -> StateChoice:
 
 
 def _common(values: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in values.items() if name in other}
+    return {name: value for name, value in values.items() if name in other and WRITTEN not in (value, other[name])}

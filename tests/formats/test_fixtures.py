@@ -25,6 +25,7 @@ def assert_same(found: list[float], expected: list[float], fixture: Fixture) -> 
 
 
 @pytest.mark.parametrize("fixture", ALL, ids=lambda fixture: fixture.kind)
+@pytest.mark.ci
 def test_new_files_have_the_shape_of_the_fixture(fixture: Fixture, project: Path) -> None:
     if fixture is SCRIPT:
         pytest.importorskip("torch")
@@ -62,6 +63,7 @@ def test_an_unfinished_run_continues(caplog: pytest.LogCaptureFixture) -> None:
     assert_same(samples.predictions(result.model), expected["finished"], RUNS)
 
 
+@pytest.mark.ci
 def test_a_script_continues_from_its_saved_state(project: Path) -> None:
     pytest.importorskip("torch")
     expected = SCRIPT.copy()

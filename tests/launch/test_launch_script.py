@@ -20,7 +20,9 @@ WAITS = "open(f'pid-{os.getpid()}', 'w')\nwhile not os.path.exists('go'):\n    t
 
 
 def start(cluster: Cluster, code: str, *words: str) -> Process:
-    (cluster.folder / "train.py").write_text(f"import os, sys, time\nrank = os.environ['LOCAL_RANK']\n{code}")
+    (cluster.folder / "train.py").write_text(
+        f"import os, sys, time\nrank = os.environ['PARAMSERVER_LOCAL_RANK']\n{code}"
+    )
     return cluster.start("cli", "launch", "--processes", "2", *(words or ["train.py"]))
 
 

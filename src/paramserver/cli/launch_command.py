@@ -155,24 +155,26 @@ def check(
     shards: Annotated[int, typer.Option(min=2, metavar="N", help="Number of parts and of processes.")] = 2,
     steps: Annotated[int, typer.Option(min=2, metavar="N", help="Steps in all, spread over three epochs.")] = 18,
     module: Annotated[bool, typer.Option("-m", "--module", help="FILE is a module, as with python -m.")] = False,
+    unprotected: Annotated[
+        bool, typer.Option("--unprotected", help="Let the script overwrite large files, and files outside this folder.")
+    ] = False,
 ) -> None:
     """Find mistakes in a PyTorch script that calls join.
 
     It runs some steps of the first loop in one process, in several, and with a kill, each time in a copy of this
-    folder. It names the first object that differs, and says how far the parts are from one whole batch. The exit status
-    is 1 if something differs, or if there is a warning about the script.
+    folder, and names the first object that differs. It also compares the parts of a batch with the whole batch. The
+    exit status is 1 if something differs; warnings do not change it. The script cannot change your files.
     """
     from paramserver.client.script import script_job
-    from paramserver.launch.script_check import check_script
+    from paramserver.launch.check.script import check_script
 
     script_job(file, module=module)
     if not module and Path(file).is_relative_to(Path.cwd()):
         file = os.path.relpath(file)
     script = ["-m", file] if module else [file]
-    if not check_script([*script, *(arguments or [])], shards, steps, partial(print, flush=True)):
+    if not check_script([*script, *(arguments or [])], shards, steps, not unprotected, partial(print, flush=True)):
         raise typer.Exit(1)
     print("The result does not depend on the processes or on a kill, as far as these steps show.")
-    print("Comparison 4 says how close it is to a plain loop.")
 
 
 def _parse_processes(processes: str) -> int:

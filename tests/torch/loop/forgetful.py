@@ -4,7 +4,6 @@ import argparse
 import copy
 import os
 import time
-from pathlib import Path
 
 import numpy as np
 import torch
@@ -24,16 +23,6 @@ class Saver:
         self.epoch, self.best = epoch, loss
 
 
-class Average:
-    def __init__(self) -> None:
-        self.values = [torch.ones(3)]
-
-    def state_dict(self) -> dict[str, int]:
-        return {}
-
-    def load_state_dict(self, _state: object) -> None: ...
-
-
 torch.manual_seed(0)
 X, model, saver = torch.randn(8, 3), torch.nn.Linear(3, 3), Saver()
 model.centre, model.features = torch.zeros(3), torch.from_numpy(np.random.rand(3))
@@ -42,9 +31,7 @@ centre = model.centre
 options = argparse.Namespace(**{f"option{number}": 0 for number in range(40)}, seen=0)
 if os.path.exists("last.pt"):
     torch.load("last.pt")
-log = Path("metrics.csv").open("w", buffering=1, encoding="utf-8")  # noqa: SIM115
-run = join(model, optimizer, average := Average(), save_every_s=0.01)
-torch.save(int(os.environ["EPOCHS"]), "first.pt")
+run = join(model, optimizer, save_every_s=0.01)
 for epoch in run.epochs(int(os.environ["EPOCHS"])):
     torch.save(optimizer.state_dict(), "last.pt")
     for step in run.steps([X] * 2):
@@ -54,11 +41,9 @@ for epoch in run.epochs(int(os.environ["EPOCHS"])):
         disturb(f"step {step.number}")
         time.sleep(float(os.environ.get("PAUSE_S", "0")))
     options.seen += 1
-    average.values[0] *= 0.9
     model.centre.data += 1
     if saver.is_better(step.loss):
         saver.save(step.loss, epoch)
         best_weights = copy.deepcopy(model.state_dict())
-    print(epoch, file=log)
 model.load_state_dict(best_weights)
 assert centre[0] == int(os.environ["EPOCHS"])

@@ -54,6 +54,7 @@ def plain_loop(recipe: str) -> Any:
     return torch.nn.utils.parameters_to_vector(model.parameters()).detach().float()
 
 
+@pytest.mark.ci
 def test_a_gradient_that_changes_after_it_has_left_is_sent_again(scripts: Scripts) -> None:
     alone = scripts.script(LAYERED, RECIPE="changes").result()
     _, started = start(scripts, *on("ab"), RECIPE="changes")
@@ -64,6 +65,7 @@ def test_a_gradient_that_changes_after_it_has_left_is_sent_again(scripts: Script
 
 
 @pytest.mark.parametrize(("recipe", "width", "tolerance"), [("", 4, 1e-7), ("wire", 2, 2e-4), ("bfloat16", 2, 3e-3)])
+@pytest.mark.ci
 def test_each_machine_sends_one_sum_in_the_type_of_the_wire(
     scripts: Scripts, recipe: str, width: int, tolerance: float
 ) -> None:
@@ -81,6 +83,7 @@ def test_each_machine_sends_one_sum_in_the_type_of_the_wire(
 
 
 @pytest.mark.parametrize("closed", ["c", "abc"])
+@pytest.mark.ci
 def test_machines_that_cannot_be_called_still_compute(scripts: Scripts, closed: str) -> None:
     alone = scripts.script(LAYERED).result()
     _, started = start(scripts, *({"MACHINE": each, "CLOSED": "1" * (each in closed)} for each in "abc"))
@@ -92,6 +95,7 @@ DEATHS = [pytest.param(victim, chunk, marks=pytest.mark.long) for victim in (0, 
 
 
 @pytest.mark.parametrize(("victim", "chunk"), [(0, 18), (1, 5), *DEATHS])
+@pytest.mark.ci
 def test_a_death_between_two_chunks_costs_one_step(scripts: Scripts, victim: int, chunk: int) -> None:
     alone, processes = scripts.script(LAYERED).result(), on("aabc")
     processes[victim]["DIE_AT_CHUNK"] = str(chunk)
@@ -102,6 +106,7 @@ def test_a_death_between_two_chunks_costs_one_step(scripts: Scripts, victim: int
     assert sum(computed(started, step) > 4 for step in range(4, 8)) <= 1
 
 
+@pytest.mark.ci
 def test_the_others_train_while_a_process_loads_and_it_then_catches_up(scripts: Scripts) -> None:
     alone, control = scripts.script(LAYERED, LAYERS="40").result(), scripts.server()
     first = scripts.script(LAYERED, control.address, LAYERS="40", MACHINE="a", WAIT_AT="1 6")

@@ -11,7 +11,7 @@ from tests.support.scripts.check import check
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
-# Each test starts PyTorch six times.
+# Each test starts PyTorch seven times.
 pytestmark = pytest.mark.timeout(400)
 
 MISTAKES = Path(__file__).with_name("mistakes.py")
@@ -27,10 +27,18 @@ MISTAKES = Path(__file__).with_name("mistakes.py")
         ("clock", 1, r"each part\s+Variables.loss differs before step 6"),
         ("rank", 1, r"each part\s+model.0.weight differs"),
         ("carried", 1, r"each part\s+model.0.weight differs"),
-        ("sum", 1, r"differs by 50.00%, and is 0.50 times as long"),
-        ("none", 0, r"the same first gradient"),
+        ("sum", 1, r"wrong: .* differs by 50.0%, and is 0.50 times as long"),
+        ("masked", 1, r"wrong: "),
+        ("none", 0, r"right: "),
+        ("logged", 0, r"right: [^$]*Warning: .* `errors`"),
+        ("noise", 0, r"cannot compare: the inner loop draws random numbers"),
+        ("augmented", 0, r"cannot compare: loading the data draws random numbers"),
+        ("train mode", 0, r"cannot compare: batch normalisation"),
+        ("needs train mode", 0, r"cannot compare: the script fails .* eval mode .*AssertionError"),
+        ("autocast", 0, r"cannot compare: .* 16-bit"),
     ],
 )
+@pytest.mark.ci
 def test_a_mistake_is_named_and_no_file_changes(tmp_path: Path, mistake: str, status: int, words: str) -> None:
     (tmp_path / "best.pt").write_bytes(b"a week of training")
     found, output = check(tmp_path, MISTAKES, mistake)
@@ -39,6 +47,7 @@ def test_a_mistake_is_named_and_no_file_changes(tmp_path: Path, mistake: str, st
 
 
 @pytest.mark.parametrize(("text", "words"), [("1 / 0", "ZeroDivisionError"), ("pass", "has taken 0 steps")])
+@pytest.mark.ci
 def test_a_script_that_does_not_train_is_not_accepted(tmp_path: Path, text: str, words: str) -> None:
     (tmp_path / "train.py").write_text(text, encoding="utf-8")
     status, output = check(tmp_path, "train.py")

@@ -15,7 +15,7 @@ from paramserver.wire.errors import RequestError
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 SCRIPT = """
-import numpy as np, torch, types
+import numpy as np, torch, types, urllib.request
 from torch import nn
 from torch.nn.functional import mse_loss
 from paramserver.torch import Variables, join
@@ -40,7 +40,7 @@ optimizer, forgotten = (torch.optim.Adam(each.parameters()) for each in (model, 
 loader = torch.utils.data.DataLoader(torch.randn(48, 3), 8)
 run = join(model, optimizer, totals, shards={shards})
 scores, visits = np.zeros(100_000), [0] * 100
-leaf = torch.zeros(3, requires_grad=True)
+leaf, request = torch.zeros(3, requires_grad=True), urllib.request.Request("http://localhost")
 
 def train():
     hidden, correct, seen, meter, generator = 0, 0, [], types.SimpleNamespace(sum=0), np.random.default_rng(0)
@@ -72,7 +72,7 @@ def run_script(place: str, line: str, shards: int) -> None:
         ("inside", "model.bias.data.mul_(0.9)", "changes model.bias.* before or after"),
         ("before", "loss = loss + mse_loss(model(x), x, reduction='sum')", 'reduction="sum"'),
         ("after", "forgotten.step()", r"optimizer \(Adam\) that was not passed"),
-        ("after", "for v in run.divide(loader): correct += len(v)", "`correct` sees only.* run.add"),
+        ("after", "for v in run.divide(loader): correct += len(v)", "run.divide reach `correct`.* run.add"),
         ("after", "for v in run.divide(loader): model.queue += 1", r"model.queue.* model.eval\(\)"),
         ("after", "for v in run.divide(iter(loader)): pass", "can be read only once"),
     ],
@@ -91,13 +91,11 @@ def test_a_wrong_line_stops_only_a_run_with_several_parts(place: str, line: str,
         ("inside", "seen.append(loss.item())", "`seen`"),
         ("inside", "meter.sum += loss.item()", "`meter.sum`"),
         ("inside", "generator.random()", "`generator`.* global generators"),
-        ("inside", "run.add(totals, rows=loss.item())", "if `rows` is a mean"),
-        ("inside", "run.add(totals, rows=100 * x.abs().sum() / len(x))", "if `rows` is a mean"),
-        ("inside", "run.add(totals, rows=loss.item() * loader.batch_size)", "if `rows` is a mean"),
-        ("after", "for x in step: size = len(x)\n        correct += size", "`size` is used after"),
-        ("after", "for x in run.divide(loader): model.count()", "`model.calls` sees only"),
+        ("inside", "run.add(totals, rows=loss.item())", "mean loss of a part as `rows`"),
+        ("after", "for x in step: size = len(x)\n        correct += size", "after the inner loop uses `size`"),
+        ("after", "for x in run.divide(loader): model.count()", "run.divide reach `model.calls`"),
         ("after", "correct = sum(len(x) for x in run.divide(loader))", "only some of the batches"),
-        ("after", "for i, x in enumerate(run.divide(loader)): pass\n        correct = i", "`i` sees only"),
+        ("after", "for i, x in enumerate(run.divide(loader)): pass\n        correct = i", "run.divide reach `i`"),
         ("before", "loss.backward(); continue", "instead of loss.backward"),
         ("before", "step.backward(loss + model(x)[x > 0].mean(), (x > 0).sum()); continue", "its own weight"),
         ("before", "step.backward(loss, step.part); continue", "the weight 0"),
@@ -110,7 +108,7 @@ def test_a_wrong_line_stops_only_a_run_with_several_parts(place: str, line: str,
         ("inside", "confusion.add_array()", "`confusion.array`"),
         ("inside", "confusion.add_tensor()", "`confusion.tensor`"),
         ("before", "loss = mse_loss(model(x + leaf), x)", "changes `leaf`"),
-        ("inside", "run.add(totals, loss_sum=loss.item())", "if `loss_sum` is a mean"),
+        ("inside", "run.add(totals, loss_sum=loss.item())", "mean loss of a part as `loss_sum`"),
         ("inside", "scores[70_001] += 1", "`scores`"),
         ("inside", "visits[99] += 1", "`visits`"),
         ("before", "loss = loss * len(x)", 'reduction="sum"'),
@@ -126,7 +124,7 @@ def test_a_wrong_line_stops_only_a_run_with_several_parts(place: str, line: str,
         ("before", "if len(x) < 8: continue", "skipped step.backward.* drop_last"),
         ("inside", "hasattr(model, 'first') or model.register_buffer('first', x)", "creates model.first"),
         ("before", "loss = model(loader.dataset).mean()", "step.split"),
-        ("after", "seen.append(loss.item())", "`loss` is used after.* step.loss"),
+        ("after", "seen.append(loss.item())", "after the inner loop uses `loss`.* step.loss"),
     ],
 )
 def test_a_doubtful_line_gets_a_warning(place: str, line: str, words: str, caplog: Any) -> None:
@@ -137,6 +135,9 @@ def test_a_doubtful_line_gets_a_warning(place: str, line: str, words: str, caplo
 @pytest.mark.parametrize(
     ("place", "line"),
     [
+        ("inside", "run.add(totals, rows=x.max().item())"),
+        ("inside", "run.add(totals, loss_sum=loss.item(), rows=1)"),
+        ("inside", "request.add_header(str(step.number), str(step.part))"),
         ("before", "loss = loss + 0.1 * sum(p.abs().sum() for p in model.parameters())"),
         ("before", "loss = mse_loss(model(x), x, reduction='sum') / len(x) / 2"),
         ("before", "loss = loss + model.spectral(other(x)).mean()"),
@@ -157,3 +158,17 @@ def test_a_doubtful_line_gets_a_warning(place: str, line: str, words: str, caplo
 def test_a_correct_line_gets_no_message(place: str, line: str, caplog: Any) -> None:
     run_script(place, line, shards=2)
     assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("place", "line", "names"),
+    [
+        ("inside", "correct += 1; seen.append(1); meter.sum += 1", "`correct`, `meter.sum`, `seen`"),
+        ("after", "seen.append((loss, x))", "`loss`, `x`"),
+        ("inside", "run.add(totals, rows=loss.item(), loss_sum=loss.detach())", "`rows`, `loss_sum`"),
+    ],
+)
+def test_warnings_of_one_kind_share_one_line(place: str, line: str, names: str, caplog: Any) -> None:
+    run_script(place, line, shards=2)
+    [message] = caplog.messages
+    assert names in message

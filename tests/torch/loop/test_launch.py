@@ -33,9 +33,10 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def is_first(pid: int) -> bool:
     """Return whether a process is the one that begins as the main process."""
-    return psutil.Process(pid).environ()["LOCAL_RANK"] == "0"
+    return psutil.Process(pid).environ()["PARAMSERVER_LOCAL_RANK"] == "0"
 
 
+@pytest.mark.ci
 def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path: Path, alone: str) -> None:
     command = [sys.executable, "-m", "paramserver.cli", "launch", "--processes", "2", "--listen", "127.0.0.1:0"]
     environment = subprocess_env() | {"DISTURB": ",".join(f"wait update {step}" for step in (1, 11, 15, 18))}

@@ -134,6 +134,7 @@ def test_running_statistics_survive_the_rounding_exactly(codec: str) -> None:
     assert all(map(torch.equal, model.buffers(), expected))
 
 
+@pytest.mark.ci
 def test_processes_that_join_late_and_survive_a_death_end_with_the_same_model(scripts: Scripts) -> None:
     control = scripts.server()
     first = scripts.script(POINTS, control.address, LOCAL_STEPS="5", DISTURB="wait update 1,wait update 11,die part 27")

@@ -33,6 +33,7 @@ def test_at_most_ten_lines_differ_from_the_plain_loop(name: str) -> None:
 
 
 @pytest.mark.parametrize(("name", "is_exact"), PROJECTS.items())
+@pytest.mark.ci
 def test_a_project_trains_as_its_plain_loop_on_any_number_of_processes(
     scripts: Scripts, name: str, is_exact: bool
 ) -> None:
@@ -67,4 +68,4 @@ def test_a_project_trains_as_its_plain_loop_on_any_number_of_processes(
 def test_the_check_accepts_a_project(tmp_path: Path, name: str) -> None:
     status, output = check(tmp_path, FOLDER / f"{name}.py")
     assert (status, output.count("the same bits")) == (0, 2), output
-    assert ("the same first gradient" in output) == (name not in ("mixup", "gan")), output
+    assert ("cannot compare:" if name in ("mixup", "gan") else "right:") in output, output

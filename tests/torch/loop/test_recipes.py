@@ -20,6 +20,7 @@ RECIPES = "zero_grad", "teacher", "accuracy", "hidden state", "sum", "added para
 
 @pytest.mark.parametrize("way", ["alone", "two processes", "a kill"])
 @pytest.mark.parametrize("name", RECIPES)
+@pytest.mark.ci
 def test_a_recipe_equals_its_plain_loop(scripts: Scripts, name: str, way: str) -> None:
     file, settings = Path(recipes.__file__), {"RECIPE": name, "INSTRUMENTED": "yes", "SHARDS": "2"}
     if way == "alone":

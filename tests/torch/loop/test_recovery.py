@@ -45,6 +45,7 @@ def test_the_result_is_unchanged_if_processes_join_late_and_die(scripts: Scripts
     assert "nothing is trained" in again.output
 
 
+@pytest.mark.ci
 def test_the_run_continues_after_the_disk_is_lost_and_after_everything_died(scripts: Scripts, alone: Script) -> None:
     control = scripts.server()
     first = scripts.script(POINTS, control.address, DISTURB="wait part 12,wait update 22")
@@ -89,6 +90,7 @@ def test_the_run_continues_from_a_backup(scripts: Scripts, alone: Script, surviv
 
 
 @pytest.mark.parametrize("has_memory", [True, False])
+@pytest.mark.ci
 def test_a_silent_process_catches_up_unless_its_sums_are_gone(
     scripts: Scripts, alone: Script, has_memory: bool
 ) -> None:
@@ -113,6 +115,7 @@ def test_a_silent_process_catches_up_unless_its_sums_are_gone(
     }
 
 
+@pytest.mark.ci
 def test_drifting_replicas_are_resynchronised_with_one_warning(scripts: Scripts) -> None:
     control = scripts.server()
     first = scripts.script(POINTS, control.address, DISTURB="wait update 1")
@@ -123,6 +126,7 @@ def test_drifting_replicas_are_resynchronised_with_one_warning(scripts: Scripts)
     assert [each.output.count("cannot be repeated bit for bit") for each in (first, second)] == [0, 1]
 
 
+@pytest.mark.ci
 def test_a_process_with_other_settings_is_refused_by_name_and_stop_ends_the_loop(scripts: Scripts) -> None:
     control = scripts.server()
     first = scripts.script(POINTS, control.address, DISTURB="wait update 1")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import importlib
 import itertools
 import logging
 import math
@@ -266,40 +265,47 @@ def test_zipped_loaders_may_have_different_batch_sizes() -> None:
     assert parts == [(X[:8].tolist(), [0, 1]), (X[8:].tolist(), [2, 3])]
 
 
-def test_a_state_restores_later_layers_and_keeps_the_scripts_references() -> None:
+def test_a_state_restores_attributes_and_keeps_the_scripts_references() -> None:
     (model, optimizer), (late, late_optimizer) = model_and_optimizer(), model_and_optimizer()
     for each in (model, late):
-        each.adapter, each.scale = None, 1.0
+        each.scale = 1.0
         each.register_buffer("mask", torch.ones(3))
     first, second = (join(*each)._loop.state for each in ((model, optimizer), (late, late_optimizer)))
-    model.adapter, model.scale, model.mask = (
-        nn.Sequential(nn.Linear(3, 3, False), nn.BatchNorm1d(3)),
-        np.float32(2),
-        None,
-    )
+    model.scale, model.mask = np.float32(2), None
     optimizer.param_groups[0]["lr"], group = 0.5, late_optimizer.param_groups[0]
     second.load(first.save()[1])
     assert (late.scale, late.mask, group["lr"], group is late_optimizer.param_groups[0]) == (2, None, 0.5, True)
-    assert torch.equal(late.adapter(X), model.adapter(X))
-    model.adapter = nn.LSTM(3, 3)
-    with pytest.raises(StateError, match=r"model.adapter \(LSTM\) was added .* before join"):
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda model: model.append(nn.ReLU()),
+        lambda model: model.pop(1),
+        lambda model: model.add_module("1", nn.Linear(3, 3)),
+    ],
+    ids=["added", "removed", "replaced"],
+)
+def test_a_state_with_other_layers_is_refused_until_the_script_has_made_the_same_change(change: Any) -> None:
+    model, late = (nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3)) for _ in range(2))
+    first, second = (join(each)._loop.state for each in (model, late))
+    change(model)
+    with pytest.raises(StateError, match=r"layer model\.\d was added, removed or replaced .* before join"):
         second.load(first.save()[1])
+    change(late)
+    second.load(first.save()[1])
+    assert torch.equal(late(X), model(X))
 
 
-class OwnLayer(nn.Identity):
-    pass
+def test_epochs_take_a_start_which_changes_no_random_number() -> None:
+    def drawn(*arguments: int) -> dict[int, float]:
+        torch.manual_seed(0)
+        epochs = join(nn.Linear(3, 1)).epochs(*arguments)
+        assert len(epochs) == len(range(*arguments))
+        return {epoch: torch.rand(1).item() for epoch in epochs}
 
-
-def test_a_state_creates_the_users_layers_but_none_that_could_run_its_attributes() -> None:
-    objects = join(*model_and_optimizer())._loop.state.objects
-
-    def restore(kind: type) -> None:
-        objects.layers.restore(objects.layers.state() | {"model.new": ([kind.__module__, kind.__name__], {}, {})})
-
-    restore(OwnLayer)
-    for kind in (importlib.import_module("torch.export.unflatten").InterpreterModule, torch.fx.GraphModule):
-        with pytest.raises(ValueError, match="cannot be created from a saved state"):
-            restore(kind)
+    assert drawn(1, 4) == {epoch + 1: value for epoch, value in drawn(3).items()}
+    assert ([*drawn(1, 4)], drawn(4, 1)) == ([1, 2, 3], {})
 
 
 def test_a_state_cannot_give_a_fused_optimizer_a_moment_of_the_wrong_size() -> None:

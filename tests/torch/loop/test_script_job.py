@@ -54,6 +54,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     return results
 
 
+@pytest.mark.ci
 def test_another_process_saves_if_the_main_one_dies_in_the_last_validation_or_after_the_loop(
     tmp_path: Path, alone: list[str]
 ) -> None:
@@ -66,6 +67,7 @@ def test_another_process_saves_if_the_main_one_dies_in_the_last_validation_or_af
     ]
 
 
+@pytest.mark.ci
 def test_ctrl_c_in_a_later_fold_saves_and_the_same_command_continues(tmp_path: Path, alone: list[str]) -> None:
     project = Project(tmp_path, folds=2)
     project.launch(status=130, DISTURB="interrupt@step 1 1", PAUSE_S="0.3", KEEPS_BEST="1")

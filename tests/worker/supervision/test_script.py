@@ -147,7 +147,7 @@ def test_processes_get_their_settings_and_may_save_before_their_children_are_kil
     process = stage.worker("--processes", "2")
     first, second = stage.started(0), stage.started(1)
     assert second["argv"] == ["train.py", "--lr", "1"]
-    names = "PARAMSERVER_SERVER", "PARAMSERVER_JOB", "LOCAL_RANK", "OMP_NUM_THREADS"
+    names = "PARAMSERVER_SERVER", "PARAMSERVER_JOB", "PARAMSERVER_LOCAL_RANK", "OMP_NUM_THREADS"
     assert [second[name] for name in names] == [stage.address, "j", "1", "3"]
     assert second["PARAMSERVER_PROCESS"].startswith("a/1#")
     stage.response = pb.ReportResponse(ended=pb.JobEnded(job_id="j", status=pb.JOB_STATE_STOPPED))
@@ -158,6 +158,24 @@ def test_processes_get_their_settings_and_may_save_before_their_children_are_kil
     assert (stage.text(pb.Output.STREAM_NOTICE), stage.text(pb.Output.STREAM_STDERR)) == ("take care\ntake care", "")
     assert not any(each.HasField("exit_status") for request in stage.requests for each in request.processes)
     until(lambda: not is_running(first["child"]) and not is_running(second["child"]), "the children to die")
+
+
+@pytest.mark.parametrize(
+    ("processes", "inherited", "gpus"),
+    [
+        (2, {"CUDA_VISIBLE_DEVICES": "5,GPU-a"}, ["5", "GPU-a"]),
+        (1, {"CUDA_VISIBLE_DEVICES": "5,7", "LOCAL_RANK": "1", "RANK": "3", "WORLD_SIZE": "4"}, ["7"]),
+    ],
+)
+def test_each_process_gets_its_gpu_and_no_rank_for_other_libraries(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, processes: int, inherited: dict[str, str], gpus: list[str]
+) -> None:
+    for name, value in inherited.items():
+        monkeypatch.setenv(name, value)
+    stage.worker("--processes", str(processes))
+    started = [stage.started(number) for number in range(processes)]
+    assert [each["CUDA_VISIBLE_DEVICES"] for each in started] == gpus
+    assert not any(name in each for each in started for name in ("LOCAL_RANK", "RANK", "WORLD_SIZE"))
 
 
 def test_files_are_noted_as_a_script_has_first_read_them_and_another_sitecustomize_still_runs(

@@ -1,4 +1,4 @@
-"""Notes the folder in which a script has started, and the versions of the modules and settings that it reads.
+"""Notes the folder in which a script has started, and the versions of the modules and other files that it reads.
 
 A script may read its settings, or change its folder, before it imports this package. So this module
 runs first, and `paramserver.torch` reads its values. It uses only the standard library.
@@ -6,6 +6,7 @@ runs first, and `paramserver.torch` reads its values. It uses only the standard 
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import os
 import sys
@@ -14,23 +15,34 @@ from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 from typing import Any
 
-_CONFIG_SUFFIXES = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin", ".txt", ".xml", ".properties")
-
-#: A script that reads more or larger configuration files is reading data, such as labels or a corpus.
-_MAX_FILES = 200
+#: A script that reads more files with one ending, or larger ones, is reading data, such as images or a corpus.
+_MAX_FILES_PER_ENDING = 200
+_MAX_FILES = 2000
 _MAX_BYTES = 10**7
 
 _STANDARD_LIBRARY = os.path.dirname(hashlib.__file__) + os.sep
+_IGNORED_FOLDERS = {"site-packages", "dist-packages", "__pycache__", ".git"}
 
 STARTED_IN = os.getcwd()
+_PROJECT_FOLDERS = tuple(os.path.join(each, "") for each in (STARTED_IN, os.path.dirname(os.path.abspath(sys.argv[0]))))
 
-#: The SHA-256 of each module and configuration file when it was first read; empty if this process has written it. The
-#: user may edit a file while the script loads its data, and then the version at `join` is not the one that runs.
+#: The files that the command line may name, as in `--config FILE` and `--config=FILE`.
+_ARGUMENTS = {os.path.abspath(name): name for name in (each.rpartition("=")[2] for each in sys.argv[1:])}
+
+#: This package reads its key and the server's address from files that change with every start.
+_OWN_FILES = {
+    os.path.abspath(value.lstrip("@")) for name, value in os.environ.items() if name.startswith("PARAMSERVER_")
+}
+
+#: The SHA-256 of each module and other file when it was first read; empty if this process has written it. The user may
+#: edit a file while the script loads its data, and then the version at `join` is not the one that runs.
 opened: dict[str, str] = {}
-_counts = {"imported": 0, "read": 0, "written": 0}
+#: The files in `opened` that may be the run's own results: those that are not text, and those opened with "r+".
+rewritable: set[str] = set()
+#: The files in `opened` that the script has chosen by a relative path or an argument, each with that name.
+named: dict[str, str] = {}
 
-#: The last files of any kind that were read (False) or emptied (True).
-recent: dict[str, bool] = {}
+_counts: dict[tuple[str, str], int] = {}
 
 
 def version_of(name: str | os.PathLike[str]) -> str:
@@ -40,51 +52,64 @@ def version_of(name: str | os.PathLike[str]) -> str:
 
 
 def _note_event(event: str, details: tuple[Any, ...]) -> None:
+    # An error here would reach the script as an error of its own call.
     if event == "exec":
         name = getattr(details[0], "co_filename", "")
         if name.endswith(".py"):
-            _note_file(os.path.abspath(name), "imported")
-    elif event in ("open", "os.rename"):
-        path = details[0] if event == "open" else details[1]
-        if not isinstance(path, str | os.PathLike):
-            return
-        is_written = event != "open" or details[2] & (os.O_WRONLY | os.O_RDWR)
-        if str(path).endswith(_CONFIG_SUFFIXES):
-            _note_file(os.path.abspath(path), "written" if is_written else "read")
-        if event == "open" and (not is_written or details[2] & os.O_TRUNC):
-            _note_recent(str(path), bool(is_written))
+            with suppress(OSError, ValueError):
+                _note_file(name, "imported")
+    elif event == "open":
+        with suppress(OSError, TypeError, ValueError):
+            _note_file(os.fsdecode(details[0]), _use_of(details[2]))
+    elif event == "os.rename":
+        with suppress(OSError, TypeError, ValueError):
+            _note_file(os.fsdecode(details[1]), "written")
 
 
-def _is_library_file(name: str) -> bool:
-    return "site-packages" in name or "dist-packages" in name or name.startswith(_STANDARD_LIBRARY)
-
-
-def _note_recent(name: str, is_emptied: bool) -> None:
-    if _is_library_file(name) or name.endswith((".py", ".pyc")):
-        return
-    # This package reads files that may change, such as the server's address.
-    frame: Any = sys._getframe()
-    while frame is not None and not frame.f_globals.get("__name__", "").startswith("paramserver."):
-        frame = frame.f_back
-    if frame is None and os.path.isfile(name):
-        recent[os.path.abspath(name)] = is_emptied
-        for oldest in [*recent][:-_MAX_FILES]:
-            recent.pop(oldest, None)
+def _use_of(flags: int) -> str:
+    if flags & (os.O_WRONLY | os.O_TRUNC | os.O_CREAT):
+        return "written"
+    return "updated" if flags & os.O_RDWR else "read"
 
 
 def _note_file(name: str, use: str) -> None:
-    if _is_library_file(name):
+    file = os.path.abspath(name)
+    if file in opened:
+        if use == "written":
+            opened[file] = ""
         return
-    is_new = name not in opened and (use == "imported" or _counts[use] < _MAX_FILES)
-    if is_new and (use == "written" or os.path.isfile(name)):
-        _counts[use] += 1
-    if use == "written" and (is_new or name in opened):
-        opened[name] = ""
-    elif is_new and os.path.isfile(name) and os.path.getsize(name) <= _MAX_BYTES:
-        # This comes first, because `version_of` opens the file too.
-        opened[name] = ""
-        with suppress(OSError):
-            opened[name] = version_of(name)
+    is_named = file in _ARGUMENTS or not os.path.isabs(name)
+    if not (is_named or name.startswith(_PROJECT_FOLDERS) or file.startswith(_PROJECT_FOLDERS)):
+        return
+    if file in _OWN_FILES or file.startswith(_STANDARD_LIBRARY) or _IGNORED_FOLDERS.intersection(file.split(os.sep)):
+        return
+    if use != "written" and not (os.path.isfile(file) and os.path.getsize(file) <= _MAX_BYTES):
+        return
+    if use != "imported" and not file.endswith(".py") and not _count(use, os.path.splitext(file)[1]):
+        return
+    # This comes first, because reading the file below calls this function again.
+    opened[file] = ""
+    if is_named or not file.startswith(_PROJECT_FOLDERS):
+        named[file] = _ARGUMENTS.get(file) or os.path.relpath(file, STARTED_IN).replace(os.sep, "/")
+    if use != "written":
+        opened[file] = version_of(file)
+        if use == "updated" or not _is_text(file):
+            rewritable.add(file)
+
+
+def _count(use: str, ending: str) -> bool:
+    """Count a file, unless there are too many already."""
+    if _counts.get((use, ending), 0) == _MAX_FILES_PER_ENDING or _counts.get((use, "all"), 0) == _MAX_FILES:
+        return False
+    for key in ((use, ending), (use, "all")):
+        _counts[key] = _counts.get(key, 0) + 1
+    return True
+
+
+def _is_text(name: str) -> bool:
+    with open(name, "rb") as file:
+        start = file.read(8000)
+    return b"\0" not in start or start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
 
 
 if __name__ == "sitecustomize":

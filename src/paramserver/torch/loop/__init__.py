@@ -7,4 +7,5 @@
 - `state` saves and restores the user's objects.
 - `guards` notices lines of the script that would give another result than a plain loop.
 - `replica` connects the run to the other processes.
+- `check` has the loops that run under `paramserver check`.
 """

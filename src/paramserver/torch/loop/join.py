@@ -10,9 +10,10 @@ from typing import Any, Literal
 import torch
 
 from paramserver.client.script import job_of
-from paramserver.launch.script_check import CHECK_VARIABLE
+from paramserver.launch.check.trial import CHECK_VARIABLE, current_trial
 from paramserver.torch.arithmetic import enable_determinism, sample
-from paramserver.torch.loop.checked_loop import CheckedLoop
+from paramserver.torch.loop.check.gradient import GradientLoop
+from paramserver.torch.loop.check.steps import CheckedLoop
 from paramserver.torch.loop.local_loop import LocalLoop
 from paramserver.torch.loop.loop import Loop
 from paramserver.torch.loop.main_first import broadcasts, last_loop
@@ -139,6 +140,8 @@ def _open_loop(
         request.origin.update(
             identity.origin_of(objects) | ({SHARDS_KEY: str(settings.shards)} if settings.shards else {})
         )
+        if not replicas:
+            request.origin.update(identity.rewritable_files())
         request.identity.update(identity.of_objects(objects) | ({"the name": name} if name else identity.of_script()))
         request.identity["local_steps"] = str(outer.settings if outer else 1)
         request.identity["wire"] = "bfloat16" if wire.uses_bfloat16 else "None"
@@ -148,7 +151,8 @@ def _open_loop(
     if outer:
         loop = LocalLoop(outer, objects, peers, wire, number, first_step)
     elif CHECK_VARIABLE in os.environ:
-        loop = CheckedLoop(objects, peers, wire, number, first_step)
+        kind = GradientLoop if current_trial().compares_gradient else CheckedLoop
+        loop = kind(objects, peers, wire, number, first_step)
     else:
         loop = Loop(objects, peers, wire, number, first_step)
     last_loop[:] = [loop] if process.JOB_ID else []

@@ -94,9 +94,9 @@ class LocalLoop(Loop):
                 "with local_steps, the processes can share something only outside the loop over run.steps"
             )
 
-    def _steps(self, source: Source, batch: DivisibleBatch | None, is_counted: bool) -> Iterator[Step]:
+    def _steps(self, source: Source, batch: DivisibleBatch | None) -> Iterator[Step]:
         while batch is not None:
-            self._checkpoint(batch, is_counted)
+            self._checkpoint(batch)
             length = round_length((source.length or 0) - self.state.position.index, self._outer.settings.steps)
             first = self.state.position.number
             try:

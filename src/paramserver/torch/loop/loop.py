@@ -13,10 +13,9 @@ from paramserver.system.signals import Interruption
 from paramserver.torch.loop.data.batch import DivisibleBatch
 from paramserver.torch.loop.data.loader import generators_of, source_of
 from paramserver.torch.loop.data.source import Source
-from paramserver.torch.loop.guards.bytecode import instruction, is_exiting, is_left_on_purpose, line_of, script_frame
-from paramserver.torch.loop.guards.files import check_files, watch_files
+from paramserver.torch.loop.early_exit import instruction, is_left_on_purpose
 from paramserver.torch.loop.guards.optimizers import guard_optimizers
-from paramserver.torch.loop.guards.variables import Watch, warn_of_aliases, warn_of_persistent_workers
+from paramserver.torch.loop.guards.variables import Watch, listed, warn_of_aliases, warn_of_persistent_workers
 from paramserver.torch.loop.parts.inner_loop import DIVIDE, InnerLoop
 from paramserver.torch.loop.parts.rounds import Rounds, restarting
 from paramserver.torch.loop.parts.step import Step
@@ -25,7 +24,6 @@ from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.peers import Alone, FellBehind, Peers
 from paramserver.torch.loop.resume import Resume
 from paramserver.torch.loop.seeds import seed_of
-from paramserver.torch.loop.state.identity import hashed
 from paramserver.torch.loop.state.loop_state import LoopState, Position
 from paramserver.torch.loop.state.objects import Objects
 from paramserver.torch.loop.state.variables import copied
@@ -43,10 +41,6 @@ IRREPRODUCIBLE_DATA_WARNING = (
 UNSAVED_VARIABLES_WARNING = (
     "%s: this loop changes %s, which a restarted process would not get back. Keep such values in Variables, or in an "
     "object with a state_dict, and pass that to join. Pass iterators to run.steps, as in run.steps(zip(a, b))"
-)
-
-EXIT_WARNING = (
-    "%s: this ends only one process, and any others continue. To stop the run, use `if run.broadcast(…): break`"
 )
 
 DIVIDE_ON_MAIN_WARNING = (
@@ -78,6 +72,8 @@ class Loop:
         self.has_begun = self.is_closed = self._is_in_steps = False
         #: A digest of the last state; empty unless the loop has ended.
         self.result = ""
+        #: Why the last state was not saved after `break`.
+        self.error: BaseException | None = None
         #: Whether `run.is_main` has returned False to the script during this step.
         self._has_skipped_main_code = False
         self._interruption: Interruption | None = None
@@ -109,19 +105,17 @@ class Loop:
         self._has_skipped_main_code |= not self.peers.is_main
         return self.peers.is_main and not self._resume.is_checking_data
 
-    def epochs(self, count: int, has_code: bool = True) -> Generator[int, None, None]:
+    def epochs(self, numbers: range, has_code: bool = True) -> Generator[int, None, None]:
         """Yield the epochs that are left, and then end the loop. Without `has_code`, an epoch has only its steps."""
         state = self.state
         self.has_begun = True
-        self.state.epochs = count
+        state.epochs = numbers
         if torch.initial_seed() != state.last_seed and not self._resume.is_pending:
             state.position.seed = torch.initial_seed()
         head = instruction()
         try:
             yield from self._resume.check_finished_run(self.inner)
             self._resume.enter_epoch()
-            watch_files()
-            self._stack.callback(process.recent.clear)
             is_shared = not self.is_alone or state.shards > 1
             self._stack.callback(guard_optimizers(state, lambda: bool(self.inner.running), is_shared))
             if not self.is_alone:
@@ -129,17 +123,24 @@ class Loop:
                     state.objects.layers.first_checksums() | Watch(state.objects).checksums()
                 )
                 self._interruption = self._stack.enter_context(closing(Interruption(lambda: self.peers.is_main)))
-            while state.position.epoch < count and not (state.position.has_left or self._resume.is_finished):
+            while state.epoch in numbers and not (state.position.has_left or self._resume.is_finished):
                 yield from self._epoch(has_code)
             self._finish()
         except GeneratorExit:
             if is_left_on_purpose(head):
-                self.leave()
-            elif not self.is_alone and is_exiting(script_frame()):
-                log.warning(EXIT_WARNING, line_of(script_frame()))
+                self._leave_after_break()
             raise
         finally:
             self.close()
+
+    def _leave_after_break(self) -> None:
+        try:
+            self.leave()
+        except (Exception, KeyboardInterrupt) as error:
+            # Python ignores an exception from a generator that `break` closes, and the script would continue.
+            error.add_note("The state could not be saved after `break`, so the run is not finished.")
+            self.error = error
+            process.fail(error)
 
     def _epoch(self, has_code: bool) -> Iterator[int]:
         state = self.state
@@ -149,7 +150,7 @@ class Loop:
         elif not self.is_alone:
             state.record_epoch_start(has_code)
         self.inner.reset("epoch", state.position.epoch)
-        yield state.position.epoch
+        yield state.epoch
         self._check_open()
         if self._resume.is_pending:
             raise RequestError("the saved state is in a step of this epoch, but the epoch has ended without any step")
@@ -168,11 +169,10 @@ class Loop:
         """Return the plain variables that a loop has changed, and warn before a restart loses them."""
         warn_of_aliases(self.state.objects)
         warn_of_persistent_workers(watch)
-        check_files()
         names = watch.changed()
         if new := [each for each in names if each not in self._reported_variables]:
             self._reported_variables.update(new)
-            log.warning(UNSAVED_VARIABLES_WARNING, watch.line, ", ".join(f"`{each}`" for each in new))
+            log.warning(UNSAVED_VARIABLES_WARNING, watch.line, listed(new))
         return names
 
     def _check_open(self) -> None:
@@ -180,8 +180,8 @@ class Loop:
         if self.is_closed:
             raise RequestError("this loop was ended by another run. Call join again only after the loop")
 
-    def steps(self, data: Iterable[Any], is_counted: bool) -> Generator[Step, None, None]:
-        """Yield the steps that are left. With `is_counted`, a late process can only begin at the first."""
+    def steps(self, data: Iterable[Any]) -> Generator[Step, None, None]:
+        """Yield the steps that are left."""
         self._check_open()
         if self._is_in_steps:
             raise RequestError("run.steps was called while another loop over it is open. To validate, use run.divide")
@@ -195,7 +195,7 @@ class Loop:
         try:
             with closing(source_of(data, state.shards, seed)) as source:
                 if (first := next(source, None)) is not None:
-                    yield from self._steps(source, self._open(source, first), is_counted)
+                    yield from self._steps(source, self._open(source, first))
         finally:
             self._is_in_steps = False
             state.batch_digest = str
@@ -212,7 +212,7 @@ class Loop:
             if (batch := self._resume.reach_step(source, first, fingerprint)) is None:
                 state.position.data = fingerprint
                 if not state.position.epoch:
-                    state.position.first_data = hashed(fingerprint)
+                    state.position.first_data = fingerprint
             if not self.is_alone:
                 watch = Watch(state.objects, has_results=True)
                 state.unsaved = lambda: sorted(
@@ -225,9 +225,9 @@ class Loop:
         state.parts = {}
         return first
 
-    def _steps(self, source: Source, batch: DivisibleBatch | None, is_counted: bool) -> Iterator[Step]:
+    def _steps(self, source: Source, batch: DivisibleBatch | None) -> Iterator[Step]:
         while batch is not None:
-            self._checkpoint(batch, is_counted)
+            self._checkpoint(batch)
             yield self._next_step(batch, self.inner.parts)
             self._check_open()
             source.expect(self.inner.computed_parts)
@@ -241,9 +241,9 @@ class Loop:
         position.number += 1
         return Step(position.number - 1, position.index - 1, batch, self.state.shards, parts)
 
-    def _checkpoint(self, batch: DivisibleBatch, is_counted: bool, is_urgent: bool = False) -> None:
+    def _checkpoint(self, batch: DivisibleBatch, is_urgent: bool = False) -> None:
         """Save or compare the state if it is time, and if a late process could reach this step."""
-        if self.state.position.calls > 1 or (is_counted and self.state.position.index):
+        if self.state.position.calls > 1:
             return
         is_interrupted = self._interruption is not None and bool(self._interruption.number)
         self.state.batch_digest = batch.digest
@@ -268,7 +268,7 @@ class Loop:
                 raise FellBehind("this process has become the main one after it has skipped the code for that")
             return {"value": value} if self.peers.is_main else {}
 
-        place = f"{call} before step {position.number} in epoch {position.epoch}"
+        place = f"{call} before step {position.number} in epoch {self.state.epoch}"
         # Retry until a value is offered: there may briefly be no main process, or it may have no shard.
         while not (offers := [each["value"] for each in self._rounds.gather(place, offer) if each]):
             pass

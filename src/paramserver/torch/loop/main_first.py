@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from paramserver.torch.loop.guards.bytecode import line_of, script_frame
+from paramserver.torch.loop.early_exit import script_frame
+from paramserver.torch.loop.guards.bytecode import line_of
 from paramserver.torch.loop.loop import Loop
 from paramserver.torch.loop.parts.rounds import encoded
 from paramserver.torch.loop.replica import process

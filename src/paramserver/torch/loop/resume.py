@@ -8,13 +8,14 @@ from contextlib import ExitStack
 from typing import Any, NoReturn
 
 from paramserver.torch.loop.data.batch import DivisibleBatch
+from paramserver.torch.loop.data.digests import exact, is_same_data
 from paramserver.torch.loop.data.source import Source
-from paramserver.torch.loop.guards.files import is_new, saving_only
+from paramserver.torch.loop.guards.variables import listed
 from paramserver.torch.loop.parts.inner_loop import InnerLoop
 from paramserver.torch.loop.parts.rounds import DATA_MISMATCH_ADVICE
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.peers import LoopStart, Peers
-from paramserver.torch.loop.state.identity import DATA, EPOCHS, hashed
+from paramserver.torch.loop.state.identity import DATA, EPOCHS, hashed, hashed_data
 from paramserver.torch.loop.state.loop_state import LoopState, Position
 from paramserver.torch.loop.state.variables import copied
 from paramserver.wire.errors import RequestError
@@ -37,7 +38,7 @@ CONSTANT_MISMATCH_WARNING = (
     "numpy and random at the top of the script. Otherwise keep it in Variables, and pass those to join"
 )
 
-EPOCH_COUNT_ADVICE = "It needs the number of all epochs, because it skips the finished ones itself"
+EPOCH_COUNT_ADVICE = "Give it all epochs every time, because it skips the finished ones itself"
 
 NO_MOMENTS_WARNING = (
     "the script saves or uses an optimizer at the top of an epoch, where a restarted process does not have its moments "
@@ -65,13 +66,11 @@ class Resume:
         self._target = Position(**copied(self._saved_state["position"])) if self._saved_state else state.position
         #: The guards that are active while this process repeats the code before the saved step.
         self.guards = ExitStack()
-        if self._target.number > state.position.number:
-            self.guards.enter_context(saving_only(is_new))
         self._known_facts = process.learnt.get(str(number), {})
         self.is_finished = start.is_finished
         state.position.seed = self._target.seed
         if start.takes_over:
-            self._saved_state["position"] |= {"data": None, "first_data": ""}
+            self._saved_state["position"] |= {"data": None, "first_data": None}
         may_differ = number is not None and start.is_finished and start.is_earlier and not start.takes_over
         #: Whether this process only looks at its data, to find out whether a finished run was trained on them.
         self.is_checking_data = may_differ and bool(self._target.first_data) and DATA not in self._known_facts
@@ -102,18 +101,19 @@ class Resume:
         if self.is_checking_data:
             process.hide_output()
             inner.reset("epoch", 0)
-            yield 0
+            yield self._state.epochs.start
             self._start_again({DATA: "none"})
 
     def enter_epoch(self) -> None:
         """Restore the state at the top of the saved epoch, or at the end of the loop."""
-        self.guards.close()
         if not (saved := self._saved_state):
             return
         self._check_length({})
-        if self._state.epochs < saved["epochs"] and not self._start.takes_over:
+        epochs = self._state.epochs
+        saved_epochs = range(*saved["epochs"])
+        if (epochs.stop < saved_epochs.stop or epochs.start != saved_epochs.start) and not self._start.takes_over:
             text = (
-                f"run.epochs got {self._state.epochs}, but {saved['epochs']} when the state was saved. "
+                f"run.epochs got {_as_arguments(epochs)}, but {_as_arguments(saved_epochs)} when the state was saved. "
                 f"{EPOCH_COUNT_ADVICE}"
             )
             if not self._start.is_earlier:
@@ -121,8 +121,8 @@ class Resume:
             log.warning("%s", text)
         process.has_skipped |= self._target.number > self._state.position.number
         if saved["unsaved"] and (self._peers.is_main or not self.is_finished):
-            warn_once(log, NOT_RESTORED_WARNING.format(", ".join(f"`{name}`" for name in saved["unsaved"])))
-        if saved["top"] and self._target.epoch < self._state.epochs:
+            warn_once(log, NOT_RESTORED_WARNING.format(listed(saved["unsaved"])))
+        if saved["top"] and self._target.epoch < len(epochs):
             self._state.restore_epoch_start(saved)
             self._state.position.epoch = self._target.epoch
         else:
@@ -155,21 +155,22 @@ class Resume:
             RequestError: if this process's data differ from the running job's.
         """
         if self.is_checking_data:
-            self._check_length({DATA: hashed(fingerprint)})
+            first_data = self._target.first_data or {}
+            self._check_length(
+                {DATA: hashed_data(fingerprint if _differences(fingerprint, first_data) else first_data)}
+            )
         if not (saved := self._saved_state):
             return None
         saved_fingerprint = saved["position"]["data"] or fingerprint
         index = self._target.index
-        differing = [
-            f"{key}: {value} here, {saved_fingerprint[key]} there"
-            for key, value in fingerprint.items()
-            if None not in (value, saved_fingerprint.get(key)) and value != saved_fingerprint[key]
-        ]
+        differing = _differences(fingerprint, saved_fingerprint)
         batch = source.skip(index - 1) if index and not differing else first
-        if not differing and (batch is None or not (self._start.takes_over or batch.digest() == saved["batch"])):
-            differing = [f"batch {index} is {'missing' if batch is None else 'different'}"]
+        if batch is None:
+            differing = [f"batch {index} is missing"]
+        elif not (differing or self._start.takes_over or is_same_data(batch.digest(), saved["batch"])):
+            differing = [f"batch {index} is different"]
         if differing and self._start.is_earlier and not self._start.takes_over:
-            self._start_again({DATA: hashed([fingerprint, index])})
+            self._start_again({DATA: hashed([hashed_data(fingerprint), index])})
         if differing:
             raise RequestError(
                 f"this process has other data than the run ({'; '.join(differing)}). {DATA_MISMATCH_ADVICE}"
@@ -184,7 +185,7 @@ class Resume:
         """Start again if the state of an earlier start has more epochs than this one, or has ended too early for it."""
         position = self._target
         start = self._start
-        count = self._state.epochs
+        count = len(self._state.epochs)
         if not start.is_earlier:
             return
         epochs_begun = position.epoch + 1 if position.index > 0 else position.epoch
@@ -200,7 +201,8 @@ class Resume:
                 FINISHED_WARNING, f"loop {self._number + 1} of this run" if self._number else "this run", unchecked
             )
         elif position.number and self._peers.is_main:
-            log.warning("continuing from the saved state, at step %d in epoch %d", position.number, position.epoch)
+            epoch = self._state.epochs.start + position.epoch
+            log.warning("continuing from the saved state, at step %d in epoch %d", position.number, epoch)
 
     def _start_again(self, facts: dict[str, Any]) -> NoReturn:
         """Restart the script to send the server new facts about this loop, since the objects have already changed."""
@@ -211,3 +213,16 @@ class Resume:
                 "Give join another name, or start the script with `paramserver launch`"
             )
         process.start_again(self._number, facts)
+
+
+def _differences(fingerprint: dict[str, Any], saved: dict[str, Any]) -> list[str]:
+    """Describe how a fingerprint of the data differs from a saved one."""
+    return [
+        f"{key}: {exact(value)} here, {exact(saved[key])} there"
+        for key, value in fingerprint.items()
+        if None not in (value, saved.get(key)) and not is_same_data(value, saved[key])
+    ]
+
+
+def _as_arguments(epochs: range) -> str:
+    return f"({epochs.start}, {epochs.stop})" if epochs.start else str(epochs.stop)

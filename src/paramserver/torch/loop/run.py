@@ -9,7 +9,8 @@ from contextlib import closing
 from typing import Any, Generic, TypeVar
 
 from paramserver.torch.loop.data.loader import iterable_of
-from paramserver.torch.loop.guards.bytecode import is_counting, line_of, script_frame
+from paramserver.torch.loop.early_exit import script_frame
+from paramserver.torch.loop.guards.bytecode import is_calling, line_of, loop_names
 from paramserver.torch.loop.loop import Loop
 from paramserver.torch.loop.main_first import broadcast_outside_loops
 from paramserver.torch.loop.parts.step import Step
@@ -20,6 +21,11 @@ from paramserver.wire.logs import warn_once
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+COUNTED_WARNING = (
+    "{}: a restarted process skips the finished steps, but enumerate, zip and islice begin at 0 again, so anything "
+    "that depends on their count would be wrong. Loop over run.steps itself, and use step.index"
+)
 
 
 class Iterations(Generic[T]):
@@ -55,9 +61,16 @@ class Run:
 
     def __init__(self, open_loop: Callable[[int], Loop]) -> None:
         self._open_loop = open_loop
-        self._loop = open_loop(0)
+        self._last_loop = open_loop(0)
         #: How many loops each line of the script has begun.
         self._loops_per_line = Counter[str]()
+
+    @property
+    def _loop(self) -> Loop:
+        """The current or last loop. An error that Python has kept from the script after `break` is raised here."""
+        if self._last_loop.error is not None:
+            raise self._last_loop.error
+        return self._last_loop
 
     @property
     def is_main(self) -> bool:
@@ -69,17 +82,18 @@ class Run:
         """The number of parts of a batch."""
         return self._loop.state.shards
 
-    def epochs(self, count: int) -> Iterable[int]:
-        """Return the numbers of the epochs that are left, up to `count` - 1.
+    def epochs(self, start: int, stop: int | None = None, /) -> Iterable[int]:
+        """Return the numbers of the epochs that are left. As with `range`, write `epochs(10)` or `epochs(1, 11)`.
 
         Raises:
             RequestError: inside another loop of this run.
         """
-        return Iterations(range(count), lambda: self._next_loop().epochs(count))
+        numbers = range(start) if stop is None else range(start, stop)
+        return Iterations(numbers, lambda: self._next_loop().epochs(numbers))
 
     def _next_loop(self) -> Loop:
         if self._loop.is_closed:
-            self._loop = self._open_loop(self._loop.state.position.number)
+            self._last_loop = self._open_loop(self._loop.state.position.number)
         elif self._loop.has_begun:
             raise RequestError("run.epochs cannot be nested. Inside it, use `range`, and call run.steps each time")
         line = line_of(script_frame())
@@ -100,29 +114,24 @@ class Run:
             JobFailed: if the job was stopped.
         """
         batches = iterable_of(data)
-        is_counted = is_counting(script_frame())
-        return Iterations(batches, lambda: self._steps(batches, is_counted or is_counting(script_frame())))
+        return Iterations(batches, lambda: self._steps(batches, is_wrapped=is_calling(script_frame())))
 
-    def _steps(self, data: Iterable[Any], is_counted: bool) -> Iterator[Step]:
+    def _steps(self, data: Iterable[Any], is_wrapped: bool) -> Iterator[Step]:
         if _is_progress_bar(data):
-            yield from _with_progress_bar(data, lambda batches: self._steps(batches, is_counted))
+            yield from _with_progress_bar(data, lambda batches: self._steps(batches, is_wrapped))
             return
         frame = script_frame()
-        is_counted |= is_counting(frame)
-        if is_counted and not self._loop.is_alone:
-            warn_once(
-                log,
-                f"{line_of(frame)}: enumerate, zip and islice would begin at 0 in a restarted process, so the state is "
-                "saved only at the first step of this loop. Use step.index instead",
-            )
+        # With a progress bar between `enumerate` and the steps, only the loop's second variable shows the count.
+        if not self._loop.is_alone and (is_wrapped or len(loop_names(frame.f_code, frame.f_lasti).targets) > 1):
+            warn_once(log, COUNTED_WARNING.format(line_of(frame)))
         if self._loop.has_begun and not self._loop.is_closed:
-            yield from self._loop.steps(data, is_counted)
+            yield from self._loop.steps(data)
             return
         loop = self._next_loop()
-        with closing(loop.epochs(1, has_code=False)) as epochs:
+        with closing(loop.epochs(range(1), has_code=False)) as epochs:
             for _ in epochs:
                 try:
-                    yield from loop.steps(data, is_counted)
+                    yield from loop.steps(data)
                 except (Exception, KeyboardInterrupt, SystemExit):
                     # Close the loop first, or a data loading error would look like the normal end of an `islice`.
                     loop.close()

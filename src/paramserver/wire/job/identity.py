@@ -22,6 +22,9 @@ FILE_PREFIX = "file "
 #: Key in `Loop.origin` for the number of shards per batch. Present only if the user set that number explicitly.
 SHARDS_KEY = "shards"
 
+#: The value of a file in `Loop.origin` if the run itself has written it. Its version is then not compared there.
+WRITTEN = "written"
+
 #: Placeholder for an entry that is missing from an identity.
 MISSING_VALUE = "none"
 

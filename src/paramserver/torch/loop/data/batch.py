@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from paramserver.torch.loop.state.digest import digest
+from paramserver.torch.loop.data.digests import data_digest
 from paramserver.wire.errors import RequestError
 from paramserver.wire.logs import warn_once
 
@@ -31,13 +31,8 @@ class DivisibleBatch(NamedTuple):
     #: The rows of each part. A small batch has fewer parts than the run has shards.
     sizes: list[int]
     load: Callable[[int], Any]
-    #: Returns a string that must be equal in all processes.
+    #: Returns the `data_digest` by which processes compare the batch.
     digest: Callable[[], str]
-
-
-def short_digest(value: object) -> str:
-    """Return a hash that fits in a message."""
-    return digest(value).hex()[:12]
 
 
 def part_sizes(rows: int, full: int, shards: int) -> list[int]:
@@ -92,7 +87,7 @@ def split(batch: Any, shards: int, dim: int | None) -> DivisibleBatch:
 
         return batch if shards == 1 else _map_rows(batch, select)
 
-    return DivisibleBatch(sizes, load, lambda: short_digest(batch))
+    return DivisibleBatch(sizes, load, lambda: data_digest(batch))
 
 
 def tensors_of(batch: Any) -> list[torch.Tensor]:

@@ -14,7 +14,8 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from paramserver.torch.loop.data.batch import DivisibleBatch, part_sizes, rows_of, short_digest, split
+from paramserver.torch.loop.data.batch import DivisibleBatch, part_sizes, rows_of, split
+from paramserver.torch.loop.data.digests import data_digest, exact
 from paramserver.torch.loop.data.source import Expected, Source
 from paramserver.torch.loop.seeds import seed_all, seed_of
 from paramserver.torch.loop.state.variables import copied
@@ -67,14 +68,20 @@ def source_of(data: Any, shards: int, seed: int) -> Source:
             "each part gets consecutive rows of a batch from the batch_sampler. If the position of a row matters, "
             "as with labelled rows first, pass zip(labelled_loader, other_loader) instead",
         )
-    # A `worker_init_fn` may open files or change the dataset, so only the loader's own workers can load its rows.
-    if not (isinstance(data.dataset, IterableDataset) or (data.num_workers and data.worker_init_fn)):
+    if loads_rows(data):
         return _IndexedSource(data, shards, seed)
     # Turn off persistent workers: they keep random state from the previous epoch, which a late joiner would lack.
     collate = partial(_collate_parts, data.collate_fn, data.batch_size, shards)
     stream = copy.copy(data)
     vars(stream).update(collate_fn=collate, persistent_workers=False)
     return Source(stream, lambda _, item: _batch_from_parts(*item), seed)
+
+
+def loads_rows(loader: DataLoader[Any]) -> bool:
+    """Return whether a process can load the rows of a part by their numbers, instead of reading the loader itself."""
+    # A `worker_init_fn` may open files or change the dataset, so only the loader's own workers can load its rows.
+    needs_workers = loader.num_workers and loader.worker_init_fn
+    return _collates_parts(loader) and not (isinstance(loader.dataset, IterableDataset) or needs_workers)
 
 
 def _samplers(data: Any) -> list[Any]:
@@ -100,7 +107,7 @@ def _collate_parts(collate: Any, full: int | None, shards: int, examples: list[A
 
 def _batch_from_parts(sizes: list[int], parts: list[Any]) -> DivisibleBatch:
     # A copy, because the loop may change its part in place, and the part may be computed again.
-    return DivisibleBatch(sizes, lambda part: copied(parts[part]), partial(short_digest, parts))
+    return DivisibleBatch(sizes, lambda part: copied(parts[part]), partial(data_digest, parts))
 
 
 class _IndexedSource(Source):
@@ -125,7 +132,7 @@ class _IndexedSource(Source):
         return index, part, rows[rows_of(self._sizes(rows), part)]
 
     def _batch(self, index: int, rows: Sequence[Any]) -> DivisibleBatch:
-        return DivisibleBatch(self._sizes(rows), partial(self._load, index, rows), lambda: short_digest(repr(rows)))
+        return DivisibleBatch(self._sizes(rows), partial(self._load, index, rows), lambda: data_digest(repr(rows)))
 
     def _load(self, index: int, rows: Sequence[Any], part: int) -> Any:
         while (key := self._next_key) is not None and key[:2] <= (index, part):
@@ -144,10 +151,11 @@ class _IndexedSource(Source):
             with suppress(Exception):
                 dataset = self._loader.dataset
                 samples += len(dataset), dataset[len(dataset) - 1]
-            return short_digest(samples)
+            return data_digest(samples)
 
         sample = examples()
-        return super().fingerprint(first) | {"first and last examples": sample if sample == examples() else None}
+        is_repeatable = exact(sample) == exact(examples())
+        return super().fingerprint(first) | {"first and last examples": sample if is_repeatable else None}
 
     def prefetch(self, expected: Expected) -> None:
         """Load the expected parts in worker processes, if the loader has any."""

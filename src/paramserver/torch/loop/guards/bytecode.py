@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dis
 import inspect
-import linecache
 import re
 from bisect import bisect_right
 from collections.abc import Iterator
@@ -19,9 +18,6 @@ from typing import NamedTuple
 _ENDS = "RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"
 _JUMPS = "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"
 
-#: The packages that may stand between a loop of the script and the generator that it reads.
-_WRAPPERS = "paramserver", "contextlib", "tqdm", "rich"
-
 
 class LoopNames(NamedTuple):
     """The variables of a loop."""
@@ -31,15 +27,8 @@ class LoopNames(NamedTuple):
     assigned: frozenset[str] = frozenset()
     #: Those that the loop assigns, and the code after it reads.
     read_after: frozenset[str] = frozenset()
-
-
-def script_frame() -> FrameType:
-    """Return the frame of the user's code that has called this package."""
-    frame = inspect.currentframe()
-    assert frame is not None
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _WRAPPERS:
-        frame = frame.f_back
-    return frame
+    #: Those between `for` and `in`.
+    targets: frozenset[str] = frozenset()
 
 
 def line_of(frame: FrameType) -> str:
@@ -47,34 +36,9 @@ def line_of(frame: FrameType) -> str:
     return f"{Path(frame.f_code.co_filename).name}, line {frame.f_lineno}"
 
 
-def is_counting(frame: FrameType) -> bool:
-    """Return whether the current line wraps the run's steps in an iterator that has a position of its own."""
-    before = linecache.getline(frame.f_code.co_filename, frame.f_lineno).partition("#")[0].partition(".steps(")[0]
-    return bool(re.search(r"\b(enumerate|zip|islice)\(", before))
-
-
-def is_exiting(frame: FrameType) -> bool:
-    """Return whether the current line ends the program."""
-    return bool(re.search(r"\b(exit\(|quit\(|SystemExit)", linecache.getline(frame.f_code.co_filename, frame.f_lineno)))
-
-
-def instruction() -> tuple[CodeType, int]:
-    """Return the instruction that the script is running, outside its generators."""
-    frame = script_frame()
-    while frame.f_back is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-        frame = frame.f_back
-    return frame.f_code, frame.f_lasti
-
-
-def is_left_on_purpose(head: tuple[CodeType, int]) -> bool:
-    """Return whether the generator that calls this is being closed by `break` or `return`, and not by an exception.
-
-    Python tells a generator neither. But these statements drop the iterator with an instruction that cannot raise. A
-    loop over `islice` drops it at its `head`. At the head of another loop, that loop's iterator has raised.
-    """
-    code, offset = now = instruction()
-    name = dis.opname[code.co_code[offset]]
-    return name in ("POP_TOP", "POP_ITER") or (name == "FOR_ITER" and now == head)
+def is_calling(frame: FrameType) -> bool:
+    """Return whether a frame is calling a function, such as `islice`, and not running the head of a `for` loop."""
+    return "CALL" in dis.opname[frame.f_code.co_code[frame.f_lasti]]
 
 
 @cache
@@ -87,7 +51,24 @@ def loop_names(code: CodeType, offset: int) -> LoopNames:
         return LoopNames()
     end = offsets.index(steps[head].argval)
     assigned = frozenset(name for each in steps[head:end] for kind, name in _accesses(each) if kind == "STORE")
-    return LoopNames(_read(steps, head + 1, end), assigned, assigned & _read(steps, end, len(steps)))
+    read_after = assigned & _read(steps, end, len(steps))
+    return LoopNames(_read(steps, head + 1, end), assigned, read_after, _targets(steps[head + 1 : end]))
+
+
+def _targets(body: list[dis.Instruction]) -> frozenset[str]:
+    """Return the variables to which the first instructions of a loop assign its item."""
+    targets = set()
+    waiting = 1
+    for step in body:
+        if step.opname == "UNPACK_SEQUENCE":
+            waiting += step.argval - 1
+        elif step.opname != "EXTENDED_ARG":
+            stored = [name for kind, name in _accesses(step) if kind == "STORE"][:waiting]
+            targets.update(stored)
+            waiting -= len(stored)
+            if not (stored and waiting):
+                break
+    return frozenset(targets)
 
 
 def _accesses(step: dis.Instruction) -> Iterator[tuple[str, str]]:

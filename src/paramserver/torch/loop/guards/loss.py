@@ -15,7 +15,7 @@ from paramserver.wire.logs import warn_once
 log = logging.getLogger(__name__)
 
 #: How PyTorch's losses note their `reduction`.
-_MEAN, _SUM = 1, 2
+MEAN, SUM = 1, 2
 
 _OF_PENALTIES = {"Abs", "Add", "Cat", "Div", "Exp", "LinalgVectorNorm", "Mm", "Mul", "Neg", "Permute", "Pow", "Select"}
 _OF_PENALTIES |= {"Sigmoid", "Slice", "Sqrt", "Stack", "Sub", "Sum", "T", "Transpose", "Unbind", "View"}
@@ -28,11 +28,6 @@ _REMEDY = (
 SEVERAL_MEANS = "Give each term that is a mean over something else its own `for batch in step:` and its own weight"
 
 
-def is_plain_sum(loss: torch.Tensor) -> bool:
-    """Return whether a loss is the result of one of PyTorch's losses with `reduction="sum"`."""
-    return getattr(loss.grad_fn, "_saved_reduction", None) == _SUM
-
-
 def check_mean(loss: torch.Tensor, rows: int, batch_rows: int, weight: float | None) -> None:
     """Warn if a term of a part's loss is a sum, or a mean over something else than its `weight` or its rows.
 
@@ -40,7 +35,7 @@ def check_mean(loss: torch.Tensor, rows: int, batch_rows: int, weight: float | N
         RequestError: if that is certain.
     """
     for node, divisors in _terms(loss.grad_fn):
-        if getattr(node, "_saved_reduction", None) == _SUM and not divisors:
+        if getattr(node, "_saved_reduction", None) == SUM and not divisors:
             raise RequestError(f"the loss contains a sum, but the parts of a batch are averaged. {_REMEDY}")
         # A compiled loss cannot be examined.
         if weight in (0, rows) or isinstance(node, torch.autograd.function.BackwardCFunction):
@@ -83,7 +78,7 @@ def _is_mean_over_rows(node: Any, divisors: tuple[float, ...], rows: int, batch_
 
 
 def _is_mean(node: Any) -> bool:
-    return bool(node.name().startswith("MeanBackward") or getattr(node, "_saved_reduction", None) == _MEAN)
+    return bool(node.name().startswith("MeanBackward") or getattr(node, "_saved_reduction", None) == MEAN)
 
 
 def _size(node: Any) -> int:

@@ -5,16 +5,16 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from itertools import chain
 from typing import Any
 
 import torch
 
-from paramserver.torch.loop.guards.additions import check_added
-from paramserver.torch.loop.guards.bytecode import line_of, only_overwrites, script_frame
-from paramserver.torch.loop.guards.variables import Watch, changed, summary, variable_of
+from paramserver.torch.loop.early_exit import script_frame
+from paramserver.torch.loop.guards.bytecode import line_of, only_overwrites
+from paramserver.torch.loop.guards.variables import Watch, changed, listed, summary, variable_of
 from paramserver.torch.loop.parts.step import BatchPart
 from paramserver.torch.loop.state.layers import plain_attributes, version_of
 from paramserver.torch.loop.state.objects import Objects
@@ -27,6 +27,22 @@ log = logging.getLogger(__name__)
 _FIRST, _EVERY = 6, 61
 
 _ADD = "with run.add(totals, name=value), where totals are Variables that you pass to join"
+
+# Each of these is completed with a line of the script and a list of names.
+_CARRIED = (
+    "{}: the inner loop changes {}, but sees only this process's parts of the batch. Add up counts and metrics "
+    f"{_ADD}. Keep a hidden state in step.state, draw random numbers from the global generators, and move anything "
+    "else out of the inner loop"
+)
+_USED_AFTER = (
+    "{}: the code after the inner loop uses {} from only some parts of the batch. Use step.loss for the loss, compute "
+    f"a tensor again in a second inner loop, and collect other values {_ADD}"
+)
+_VALIDATED = f"{{}}: only this process's batches of run.divide reach {{}}. Collect values {_ADD}"
+_ADDED_MEAN = (
+    "{}: run.add gets the mean loss of a part as {}, so the total grows with the number of parts. Multiply it by "
+    "step.rows, and divide the total by all rows"
+)
 
 
 class PartGuard:
@@ -41,6 +57,8 @@ class PartGuard:
         self._index = 0
         #: In how many parts each variable has changed. Once may be a lazy initialisation.
         self._changes = Counter[str]()
+        #: The warnings so far, each with a name that it has listed.
+        self._reported: set[tuple[str, str]] = set()
 
     def begin(self, index: int, sizes: list[int], shards: int) -> None:
         """Begin an inner loop in the step with this index."""
@@ -67,9 +85,18 @@ class PartGuard:
             )
 
     def check_added(self, values: dict[str, Any]) -> None:
-        """Examine the arguments of `run.add`, if a part is being examined."""
-        if self._part is not None and len(self._part.sizes) > 1:
-            check_added(values, self._part)
+        """Warn if `run.add` gets the loss of an examined part, unless the call also counts the parts to divide by."""
+        part = self._part
+        if part is None or len(part.sizes) == 1 or any(type(each) is int and each == 1 for each in values.values()):
+            return
+        means = [name for name, value in values.items() if _is_among(value, part.losses)]
+        self._warn(_ADDED_MEAN, line_of(script_frame()), means)
+
+    def _warn(self, text: str, line: str, names: Iterable[str]) -> None:
+        """Give one warning for all names that this warning has not listed before."""
+        if new := [name for name in dict.fromkeys(names) if (text, name) not in self._reported]:
+            self._reported.update((text, name) for name in new)
+            warn_once(log, text.format(line, listed(new)))
 
     @contextmanager
     def examining(self, part: BatchPart) -> Iterator[None]:
@@ -119,18 +146,16 @@ class PartGuard:
             )
         paths = [*watch.changed(), *changed(attributes, self._attributes())]
         self._changes.update(paths)
-        for path in (each for each in paths if self._changes[each] > 1):
-            _report_carried(watch, path)
-        for name in sorted(watch.names.read_after):
-            # `run.steps(count)` gives all parts the index.
-            value = watch.values.get(name)
-            if not isinstance(value, str | None) and (type(value) is not int or value != self._index):
-                warn_once(
-                    log,
-                    f"{watch.line}: `{name}` is used after the inner loop, but it comes from only some parts of the "
-                    f"batch. Use step.loss for the loss, compute a tensor again in a second inner loop, and collect "
-                    f"other values {_ADD}",
-                )
+        carried = [path for path in paths if self._changes[path] > 1]
+        if hidden_states := [path for path in carried if _is_hidden_state(watch, variable_of(path))]:
+            raise RequestError(_CARRIED.format(watch.line, listed(hidden_states)))
+        self._warn(_CARRIED, watch.line, carried)
+        used_after = [name for name in sorted(watch.names.read_after) if self._depends_on_part(watch.values.get(name))]
+        self._warn(_USED_AFTER, watch.line, used_after)
+
+    def _depends_on_part(self, value: object) -> bool:
+        # `run.steps(count)` gives all parts the index.
+        return not isinstance(value, str | None) and (type(value) is not int or value != self._index)
 
     @contextmanager
     def examining_validation(self) -> Iterator[None]:
@@ -144,11 +169,11 @@ class PartGuard:
         attributes = self._attributes()
         yield
         self._check_objects(watch, objects, "Call model.eval() first, or use a plain loop", has_buffers=True)
-        for path in (*watch.changed(), *changed(attributes, self._attributes()), *sorted(watch.names.read_after)):
-            text = f"{watch.line}: `{path}` sees only this process's batches of run.divide. Collect values {_ADD}"
-            if path in watch.names.assigned & watch.names.read or isinstance(watch.values.get(path), list):
-                raise RequestError(text)
-            warn_once(log, f"{text}, or validate without run.divide")
+        paths = [*watch.changed(), *changed(attributes, self._attributes()), *sorted(watch.names.read_after)]
+        sums = watch.names.assigned & watch.names.read
+        if totals := [path for path in paths if path in sums or isinstance(watch.values.get(path), list)]:
+            raise RequestError(_VALIDATED.format(watch.line, listed(dict.fromkeys(totals))))
+        self._warn(f"{_VALIDATED}, or validate without run.divide", watch.line, paths)
 
     def end_validation(self, has_added: bool) -> None:
         """Warn if no process has called `run.add` in `run.divide`, as in a comprehension."""
@@ -190,19 +215,19 @@ class PartGuard:
         )
 
 
-def _report_carried(watch: Watch, path: str) -> None:
-    text = (
-        f"{watch.line}: the inner loop changes `{path}`, which then reflects only this process's parts of the batch. "
-        f"Add up counts and metrics {_ADD}. Keep a hidden state in step.state, draw random numbers from the global "
-        "generators, and move anything else out of the inner loop"
-    )
-    name = variable_of(path)
+def _is_among(value: Any, losses: list[float]) -> bool:
+    if isinstance(value, list) and len(value) == 1:
+        value = value[0]
+    is_scalar = isinstance(value, float) or getattr(value, "shape", None) == ()
+    # A count may equal a loss of 0 by chance.
+    return is_scalar and float(value) % 1 > 0 and float(value) in losses
+
+
+def _is_hidden_state(watch: Watch, name: str) -> bool:
     value = watch.values.get(name)
     while isinstance(value, tuple | list) and value:
         value = value[0]
-    if name in watch.names.assigned and isinstance(value, torch.Tensor) and value.dim() > 1:
-        raise RequestError(text)
-    warn_once(log, text)
+    return name in watch.names.assigned and isinstance(value, torch.Tensor) and value.dim() > 1
 
 
 def _bits(tensor: Any) -> object:

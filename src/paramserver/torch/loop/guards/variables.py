@@ -9,7 +9,7 @@ import random
 import sys
 import zlib
 from collections import ChainMap, deque
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from itertools import chain, islice
@@ -22,7 +22,8 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from paramserver.models.loading.import_path import is_installed
-from paramserver.torch.loop.guards.bytecode import line_of, loop_names, only_overwrites, script_frame
+from paramserver.torch.loop.early_exit import script_frame
+from paramserver.torch.loop.guards.bytecode import line_of, loop_names, only_overwrites
 from paramserver.torch.loop.state.digest import checksum, digest
 from paramserver.torch.loop.state.layers import other_attributes, plain_attributes, version_of
 from paramserver.torch.loop.state.objects import Objects
@@ -42,7 +43,8 @@ _DEPTH, _ENTRIES, _MOST = 4, 32, 500
 _IGNORED = {"paramserver", "logging", "tqdm", "rich", "wandb", "mlflow", "tensorboard", "tensorboardX", "matplotlib"}
 _IGNORED |= {"threading", "amp", "autograd", "profiler", "_dynamo"}
 
-_OF_OPTIMIZERS = "state", "param_groups", "defaults", "_step_count"
+#: Classes of the standard library that only hold the script's own values.
+_NAMESPACES = "types.SimpleNamespace", "argparse.Namespace"
 
 #: For each loop, the variables that had a value when it first began. Others cannot carry one into it.
 _bound: dict[tuple[CodeType, int], list[str]] = {}
@@ -82,7 +84,6 @@ class Watch:
         parameters, buffers = objects.tensors()
         saved = [*objects.all.values(), *objects.layers.all().values(), *parameters.values()]
         saved += [getattr(*each) for each in buffers.values()]
-        left_out = _left_out(objects, {*map(id, saved)})
         saved += [value for each in objects.others.values() for value in getattr(each, "__dict__", {}).values()]
         saved += [group for each in objects.optimizers.values() for group in each.param_groups]
         watched = {name: values.get(name) for name in self._watched}
@@ -94,32 +95,16 @@ class Watch:
                 if isinstance(value, int | None) or not (id(value) in seen or is_result):
                     watched[f"{path}.{name}"] = value
                     seen.add(id(value))
-        return summary(watched, {*map(id, saved)}) | left_out
+        return summary(watched, {*map(id, saved)})
 
     def changed(self) -> list[str]:
         """Return the variables that have changed since the watch began, such as `total` or `meter.sum`."""
-        return changed(self._before, self._summary())
+        # The loop itself sets its own variable, also in a restarted process.
+        return [path for path in changed(self._before, self._summary()) if variable_of(path) not in self.names.targets]
 
     def checksums(self) -> dict[str, int]:
         """Return those of the tensors and arrays when the watch began."""
         return {path: each.checksum for path, each in self._before.items() if isinstance(each, _Array)}
-
-
-def _left_out(objects: Objects, skipped: Collection[int]) -> dict[str, object]:
-    """Summarise the counters and tensors that an optimizer, or an object of the project, omits from its state_dict."""
-    found: dict[str, object] = {}
-    for owner, each in objects.others.items():
-        if not (owner in objects.optimizers or _is_of_project(type(each).__module__)):
-            continue
-        own = {k: v for k, v in getattr(each, "__dict__", {}).items() if k not in _OF_OPTIMIZERS}
-        kept = {getattr(v, "checksum", v) for v in summary({"": each.state_dict()}).values()} if own else set()
-        for name, value in own.items():
-            samples = summary({f"{owner}.{name}": value}, skipped)
-            if type(value) not in (int, float):
-                samples = {path: v for path, v in samples.items() if isinstance(v, _Array)}
-            if kept.isdisjoint(getattr(v, "checksum", v) for v in samples.values()):
-                found |= samples
-    return found
 
 
 def summary(values: Mapping[str, Any], skipped: Collection[int] = ()) -> dict[str, object]:
@@ -139,6 +124,11 @@ def changed(before: dict[str, object], after: dict[str, object]) -> list[str]:
         if before.get(path, sample) != sample:
             first.setdefault(variable_of(path), path)
     return [*first.values()]
+
+
+def listed(names: Iterable[str]) -> str:
+    """Return names for a message."""
+    return ", ".join(f"`{name}`" for name in names)
 
 
 def variable_of(path: str) -> str:
@@ -234,7 +224,7 @@ def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
                 yield from (
                     each for each in entries if isinstance(each[1], kinds) and not each[0].endswith(".generator")
                 )
-    else:
+    elif _is_examined(value):
         kind: type = type(value)
         if _is_of_project(kind.__module__):
             yield kind.__name__, kind
@@ -249,6 +239,13 @@ def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
             else:
                 # A list or a random generator also changes without being assigned.
                 yield f"{path}.{name}", len(each) if isinstance(each, list) else each
+
+
+def _is_examined(value: Any) -> bool:
+    """Return whether to look at an object's attributes. Those of other library objects are mostly caches and timers."""
+    kind = type(value)
+    is_namespace = f"{kind.__module__}.{kind.__name__}" in _NAMESPACES
+    return is_namespace or hasattr(kind, "state_dict") or _is_of_project(kind.__module__)
 
 
 @cache

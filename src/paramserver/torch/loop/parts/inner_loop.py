@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from paramserver.torch.loop.data.batch import DivisibleBatch, tensors_of
+from paramserver.torch.loop.data.digests import is_same_data
 from paramserver.torch.loop.data.loader import source_of
 from paramserver.torch.loop.guards.parts import PartGuard
 from paramserver.torch.loop.parts.rounds import Rounds, Values
@@ -44,7 +45,7 @@ class InnerLoop:
     """
 
     def __init__(self, state: LoopState, rounds: Rounds, wire: GradientTransport) -> None:
-        self._wire = wire
+        self.wire = wire
         self._state = state
         self._rounds = rounds
         self.guard = PartGuard(state.objects)
@@ -116,7 +117,7 @@ class InnerLoop:
         self._index = step.index
         if self._state.shards > 1:
             self.guard.begin(step.index, batch.sizes, self._state.shards)
-        return f"inner loop {self._passes + 1} of step {step.number} in epoch {position.epoch}{self._adopt_seed()}"
+        return f"inner loop {self._passes + 1} of step {step.number} in epoch {self._state.epoch}{self._adopt_seed()}"
 
     def _adopt_seed(self) -> str:
         """Adopt a seed that the script has set, as for equal dropout in two passes. Describe it for messages."""
@@ -148,7 +149,7 @@ class InnerLoop:
 
     def _average(self, step: Step, batch: DivisibleBatch, place: str) -> Generator[Any, None, list[Values]]:
         """Return the results of all parts; none if they have to be computed again."""
-        vector = GradientVector(self._state.objects, self._wire)
+        vector = GradientVector(self._state.objects, self.wire)
         has_computed = False
 
         def compute(part: int, out: LocalSum | None) -> Generator[Any, None, Values]:
@@ -245,13 +246,13 @@ class InnerLoop:
                             loaded = batch.load(0)
                             self._state.seed(seed, self._index)
                             yield loaded
-            return {"additions": self._additions, "data": f"{first} {self._index}" if first else ""}
+            return {"additions": self._additions, "data": [first, self._index if first else 0]}
 
         if shards > 1:
             results = yield from self._rounds.run(place, compute)
         else:
             results = [(yield from compute(0))]
-        if len({each["data"] for each in results}) > 1:
+        if not all(all(map(is_same_data, each["data"], results[0]["data"])) for each in results):
             raise RequestError(f"the processes have different batches at {place}. Set the seed before a random split")
         self.guard.end_validation(shards == 1 or any(each["additions"] for each in results))
         self.apply(results)

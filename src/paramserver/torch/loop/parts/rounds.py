@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from paramserver.torch.loop.data.digests import is_same_data
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.peers import FellBehind, Peers
 from paramserver.torch.loop.state.state_file import dumps, loads
@@ -52,7 +53,8 @@ class Rounds:
         """Compute this process's shards, and return the values of all shards in order.
 
         Args:
-            place: where the script is, for messages. It must be equal in all processes, and so must `data`.
+            place: where the script is, for messages. It must be equal in all processes.
+            data: the `data_digest` of the batch, if there is one.
             encoding: the encoding of the vectors; None if there are none.
             use: gets the sum of the vectors, which is valid only during the call.
 
@@ -69,7 +71,7 @@ class Rounds:
                     "calls of the run or a seed under `if run.is_main` or in main_first. If a decision may differ "
                     "between processes, share it, as in `if run.broadcast(time.time() > deadline): break`"
                 )
-            if {*digests} != {data}:
+            if not all(is_same_data(data, each) for each in digests):
                 raise RequestError(f"the processes have different batches at {place}. {DATA_MISMATCH_ADVICE}")
             results.extend(values)
             if use is not None and encoding is not None:

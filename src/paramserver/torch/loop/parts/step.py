@@ -13,7 +13,7 @@ import torch
 
 from paramserver.torch.cross_entropy import UNEVEN, backward_is_uneven
 from paramserver.torch.loop.data.batch import DivisibleBatch, split
-from paramserver.torch.loop.guards.loss import SEVERAL_MEANS, check_mean, check_sum, is_plain_sum
+from paramserver.torch.loop.guards.loss import SEVERAL_MEANS, SUM, check_mean, check_sum
 from paramserver.wire.errors import RequestError
 from paramserver.wire.logs import warn_once
 
@@ -142,7 +142,7 @@ class Step:
             raise RequestError(f"reduction is {reduction!r}; it must be 'mean' or 'sum', and 'sum' takes no weight")
         is_weight_assumed = weight is None and len(part.sizes) > 1
         guards_enabled = part.after_backward is not None and len(part.sizes) > 1
-        if reduction == "sum" or (is_weight_assumed and reduction is None and is_plain_sum(loss)):
+        if reduction == "sum" or (is_weight_assumed and reduction is None and _is_plain_sum(loss)):
             if guards_enabled:
                 check_sum(loss, part.rows)
             # Rescale so that averaging the parts yields the sum, without affecting a previously accumulated gradient.
@@ -180,6 +180,11 @@ class Step:
         part.losses.append(loss.item())
         if part.after_backward is not None:
             part.after_backward()
+
+
+def _is_plain_sum(loss: torch.Tensor) -> bool:
+    """Return whether a loss is the result of one of PyTorch's losses with `reduction="sum"`."""
+    return getattr(loss.grad_fn, "_saved_reduction", None) == SUM
 
 
 def _backward_with_zeros(loss: torch.Tensor, parameters: list[torch.nn.Parameter], options: dict[str, Any]) -> None:

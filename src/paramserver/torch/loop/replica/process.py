@@ -6,10 +6,12 @@ calls `join`.
 
 from __future__ import annotations
 
+import atexit
 import json
 import logging
 import os
 import sys
+import traceback
 from functools import cache
 from pathlib import Path
 from types import TracebackType
@@ -41,11 +43,10 @@ JOB_ID = os.environ.get(JOB_VARIABLE, "")
 
 learnt: dict[str, dict[str, Any]] = json.loads(os.environ.pop(_LEARNT_VARIABLE, "{}"))
 
-#: The versions of the modules and configuration files that this process has read; empty for those that it has written.
+#: The files that this process has opened; see `sitecustomize`.
 opened: dict[str, str] = getattr(_startup, "opened", {})
-
-#: The last files that this process has read (False) or emptied (True).
-recent: dict[str, bool] = getattr(_startup, "recent", {})
+rewritable: set[str] = getattr(_startup, "rewritable", set())
+named: dict[str, str] = getattr(_startup, "named", {})
 
 #: Whether this process has skipped steps that the run had taken before it started.
 has_skipped = False
@@ -90,8 +91,24 @@ def _replace(command: list[str]) -> NoReturn:
 
 def end() -> NoReturn:
     """End at once, and let the worker start a new process. The script's own clean-up might save a stale model."""
+    _exit(RESTART)
+
+
+def fail(error: BaseException) -> None:
+    """Report an error that cannot be raised in the script, and make sure that the process ends with status 1.
+
+    A process of a worker ends at once. Any other program is not ours to end, and continues.
+    """
+    traceback.print_exception(error)
+    if JOB_ID:
+        _exit(1)
+    if script_file() is not None:
+        atexit.register(_exit, 1)
+
+
+def _exit(status: int) -> NoReturn:
     _flush()
-    os._exit(RESTART)
+    os._exit(status)
 
 
 def hide_output() -> None:
@@ -127,7 +144,7 @@ def report_to_worker() -> None:
     # Do not propagate, or a script that configures logging would show each warning twice.
     logger.propagate = False
 
-    def hook(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+    def hook(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
         # Match the message: PyTorch raises this error at any point in the script, and has no exception class for it.
         if kind is RuntimeError and str(error).startswith("DataLoader worker (pid"):
             logger.warning("%s", str(error).partition("\n")[0].strip())
@@ -137,7 +154,7 @@ def report_to_worker() -> None:
                 f"{NOTICE_PREFIX}this process has skipped the steps that were already done, so it lacks the variables "
                 "that they set. Keep such values in Variables, and pass those to join"
             )
-        previous_hook(kind, error, traceback)
+        previous_hook(kind, error, frames)
 
     sys.excepthook = hook
 

@@ -17,13 +17,14 @@ _NONCE = bytes(12)
 _MAX_BLOCK_BYTES = 1 << 30
 
 
-def digest(value: object) -> bytes:
+def digest(value: object, floats: list[Any] | None = None) -> bytes:
     """Return a hash of tensors, arrays, numbers and text, in any mappings and sequences.
 
-    Other objects count by their type and their attributes.
+    Other objects count by their type and their attributes. With `floats`, floating-point tensors, arrays and numbers
+    are appended to that list, and count only by their shape.
     """
     hasher = hashlib.sha256()
-    _update(hasher, value, depth=0)
+    _update(hasher, value, 0, floats)
     return hasher.digest()
 
 
@@ -50,8 +51,17 @@ def bytes_of(tensor: torch.Tensor) -> Any:
     return flat.as_strided(flat.shape, [1]).view(torch.uint8).numpy()
 
 
-def _update(hasher: Any, value: object, depth: int) -> None:
+def _is_float(value: object) -> bool:
     if isinstance(value, torch.Tensor):
+        return bool(value.is_floating_point() and value.layout == torch.strided)
+    return isinstance(value, float | np.floating) or (isinstance(value, np.ndarray) and value.dtype.kind == "f")
+
+
+def _update(hasher: Any, value: object, depth: int, floats: list[Any] | None) -> None:
+    if floats is not None and _is_float(value):
+        floats.append(value)
+        hasher.update(f"{getattr(value, 'dtype', float)}{[*getattr(value, 'shape', ())]}".encode())
+    elif isinstance(value, torch.Tensor):
         hasher.update(f"{value.dtype}{list(value.shape)}".encode())
         hasher.update(fast_hash(value))
     elif isinstance(value, np.ndarray) and value.dtype != object:
@@ -59,15 +69,15 @@ def _update(hasher: Any, value: object, depth: int) -> None:
     elif isinstance(value, str | bytes | int | float | np.generic | None):
         hasher.update(f"{value!r},".encode())
     elif isinstance(value, Mapping):
-        _update(hasher, sorted(value.items(), key=lambda item: repr(item[0])), depth)
+        _update(hasher, sorted(value.items(), key=lambda item: repr(item[0])), depth, floats)
     elif isinstance(value, set):
-        _update(hasher, sorted(value, key=repr), depth)
+        _update(hasher, sorted(value, key=repr), depth, floats)
     elif isinstance(value, list | tuple | deque | np.ndarray):
         hasher.update(f"[{len(value)}".encode())
         for element in value:
-            _update(hasher, element, depth)
+            _update(hasher, element, depth, floats)
     else:
         hasher.update(type(value).__name__.encode())
         # Limit the depth, because objects may form reference cycles.
         if depth < 2:
-            _update(hasher, getattr(value, "__dict__", None), depth + 1)
+            _update(hasher, getattr(value, "__dict__", None), depth + 1, floats)

@@ -7,16 +7,19 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import torch
 
 from paramserver.models.loading.import_path import is_installed
 from paramserver.models.loading.imported_files import sources_of
+from paramserver.system.processes import started_at
+from paramserver.torch.loop.data.digests import exact
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.seeds import is_seeded
 from paramserver.torch.loop.state.digest import digest
 from paramserver.torch.loop.state.objects import Objects
-from paramserver.wire.job.identity import DIGEST_PREFIX, FILE_PREFIX
+from paramserver.wire.job.identity import DIGEST_PREFIX, FILE_PREFIX, WRITTEN
 from paramserver.worker.supervision.startup.sitecustomize import version_of
 
 #: Names in `Loop.origin` that are known only inside the loop.
@@ -31,12 +34,19 @@ def hashed(value: object) -> str:
     return DIGEST_PREFIX + digest(value).hex()[:16]
 
 
+def hashed_data(fingerprint: dict[str, Any]) -> str:
+    """Return a hash of a fingerprint of the data."""
+    return hashed([*map(exact, fingerprint.values())])
+
+
 def of_script() -> dict[str, str]:
-    """Return the arguments, and the versions of the project's modules and configuration files that the script uses."""
+    """Return the arguments, and the versions of the project's modules and text files that the script uses."""
     if (script := process.script_file()) is None or not script.is_file():
         return {}
     files = {each.file for each in sources_of(script.name, script.parent).values()}
-    files.update(Path(name) for name, version in [*process.opened.items()] if version)
+    files.update(
+        Path(name) for name, version in [*process.opened.items()] if version and name not in process.rewritable
+    )
     # Use `vars`, because `getattr` would load the lazy modules of some libraries.
     names = (vars(each).get("__file__") for each in [*sys.modules.values()] if isinstance(each, type(sys)))
     files.update(Path(name) for name in names if isinstance(name, str) and "site-packages" not in name)
@@ -47,10 +57,21 @@ def of_script() -> dict[str, str]:
     return identity
 
 
+def rewritable_files() -> dict[str, str]:
+    """Return the versions of the files that the script has read and may replace, such as weights, for `Loop.origin`."""
+    names = _in_project(map(Path, [*process.rewritable]))
+    return {name: DIGEST_PREFIX + process.opened[str(file)] for file, name in names.items()} | written_files()
+
+
 def written_files() -> dict[str, str]:
-    """Return the project's configuration files that this process has written, for `Loop.origin`."""
-    names = _in_project(Path(name) for name, version in [*process.opened.items()] if not version)
-    return dict.fromkeys(names.values(), "written")
+    """Return the project's files that this run has written, for `Loop.origin`."""
+    files = [Path(name) for name, version in [*process.opened.items()] if not version]
+    # `torch.save` and other native code write files without telling Python.
+    for file in map(Path, [*process.rewritable]):
+        with suppress(OSError):
+            if file.stat().st_mtime > started_at():
+                files.append(file)
+    return dict.fromkeys(_in_project(files).values(), WRITTEN)
 
 
 def _in_project(files: Iterable[Path]) -> dict[Path, str]:
@@ -60,10 +81,12 @@ def _in_project(files: Iterable[Path]) -> dict[Path, str]:
     for file in files:
         # Use relative paths, because the project folder differs between machines.
         folder = next((each for each in (process.STARTED_IN, script.parent) if file.is_relative_to(each)), None)
-        if folder is not None and not is_installed(file):
-            name = file.relative_to(folder).as_posix()
-            if file == script or not re.search(r"(^|/)\.", name):
-                names[file] = FILE_PREFIX + name
+        name = "" if folder is None else file.relative_to(folder).as_posix()
+        # Libraries keep their own files in hidden folders.
+        if not name or (re.search(r"(^|/)\.[^/]*/", name) and file != script):
+            name = process.named.get(str(file), "")
+        if name and not is_installed(file):
+            names[file] = FILE_PREFIX + name
     return names
 
 

@@ -1,19 +1,15 @@
-"""The layers of the user's modules, which the loop may change: their structure, and their plain attributes."""
+"""The layers of the user's modules, and their plain attributes, which the loop may change."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
 
-from paramserver.models.loading.import_path import is_installed
 from paramserver.torch.loop.state.digest import checksum
-from paramserver.torch.loop.state.state_file import dumps
 
 _BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
@@ -83,21 +79,15 @@ class Layers:
         return dict(each for name, module in self._modules.items() for each in module.named_modules(seen, name))
 
     def state(self) -> dict[str, Any]:
-        """Return for each path where the layer comes from, its children, and the attributes that have changed."""
-        layers = self.all()
-        state: dict[str, Any] = {}
-        paths = {id(layer): path for path, layer in layers.items()}
-        for path, layer in layers.items():
-            children = {name: paths.get(id(child)) for name, child in layer._modules.items()}
-            if id(layer) in self._initial_paths:
-                state[path] = self._initial_paths[id(layer)], children, self._changed_attributes(layer)
-            else:
-                state[path] = [type(layer).__module__, type(layer).__qualname__], children, _all_attributes(layer)
-        return state
+        """Return for each path where the layer comes from, and the attributes that have changed."""
+        return {path: (self._origin(layer), self._changed_attributes(layer)) for path, layer in self.all().items()}
+
+    def _origin(self, layer: nn.Module) -> str:
+        return self._initial_paths.get(id(layer), f"a new {type(layer).__name__}")
 
     def _changed_attributes(self, layer: nn.Module) -> dict[str, Any]:
         """Return the attributes that have changed. A tensor that has changed in place is in a list."""
-        first = self._initial_values[id(layer)]
+        first = self._initial_values.get(id(layer), {})
         return {
             name: [value] if name in first and first[name][0] is value else value
             for name, value in plain_attributes(layer).items()
@@ -105,33 +95,20 @@ class Layers:
         }
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Give the modules the structure of a state. New layers have no tensors yet.
+        """Give the layers the attributes of a state.
 
         Raises:
-            ValueError: if a layer cannot be created.
+            ValueError: if the state has other layers.
         """
-        current_layers = self.all()
-        layers: dict[str, Any] = {}
-        for path, (origin, _, attributes) in state.items():
-            if isinstance(origin, str):
-                layer = self._initial_layers[origin]
-                first = self._initial_values[id(layer)]
-                vars(layer).update({name: first[name][0] for name in plain_attributes(layer).keys() & first})
-                for name, value in attributes.items():
-                    vars(layer)[name] = _fill_in_place(first[name][0], *value) if isinstance(value, list) else value
-            else:
-                layer = current_layers.get(path)
-                if id(layer) in self._initial_paths or type(layer).__qualname__ != origin[1]:
-                    layer = _create(path, origin, attributes is not None, {*map(type, self._initial_layers.values())})
-                vars(layer).update(attributes or {})
-            layers[path] = layer
-        for path, (_, children, _) in state.items():
-            wanted = {name: layers.get(child) for name, child in children.items()}
-            if [*wanted.items()] != [*layers[path]._modules.items()]:
-                layers[path].__dict__["_modules"] = wanted
-                # Remove placeholders such as `self.adapter = None`, which would shadow the layer.
-                for name in wanted:
-                    layers[path].__dict__.pop(name, None)
+        layers = self.all()
+        for path in (*state, *layers):
+            if path not in state or path not in layers or state[path][0] != self._origin(layers[path]):
+                raise ValueError(f"the layer {path} was added, removed or replaced during the loop")
+        for path, layer in layers.items():
+            first = self._initial_values.get(id(layer), {})
+            vars(layer).update({name: first[name][0] for name in plain_attributes(layer).keys() & first})
+            for name, value in state[path][1].items():
+                vars(layer)[name] = _fill_in_place(first[name][0], *value) if isinstance(value, list) else value
 
 
 def _fill_in_place(tensor: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
@@ -141,38 +118,3 @@ def _fill_in_place(tensor: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
     else:
         tensor.data = values
     return tensor
-
-
-def _all_attributes(layer: nn.Module) -> dict[str, Any] | None:
-    """Return what is needed to create a layer again; None if that includes code."""
-    try:
-        attributes = _custom_attributes(layer)
-        dumps(attributes)
-    except TypeError:
-        return None
-    # Recurrent layers cannot be recreated either, because they keep a separate list of their parameters.
-    has_code = layer._forward_hooks or layer._forward_pre_hooks or isinstance(layer, nn.RNNBase)
-    absent = {name: None for name, each in (*layer._parameters.items(), *layer._buffers.items()) if each is None}
-    return None if has_code else attributes | absent
-
-
-def _may_create(kind: type, known: set[type]) -> bool:
-    """Return whether a class is a standard layer, one that the model had at `join`, or one of the user's own.
-
-    Libraries have layers that run their attributes as a program, such as `InterpreterModule` in `torch.export`.
-    """
-    if kind in known or kind.__module__.startswith("torch.nn.modules."):
-        return True
-    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    is_user_class = file is not None and not kind.__module__.startswith("torch.") and not is_installed(Path(file))
-    return is_user_class or kind.__module__ == "__main__"
-
-
-def _create(path: str, origin: list[str], has_attributes: bool, known: set[type]) -> nn.Module:
-    """Return an empty layer. A state must not run code, so nothing is imported, and no constructor is called."""
-    kind = getattr(sys.modules.get(origin[0]), "__dict__", {}).get(origin[1])
-    if not (has_attributes and isinstance(kind, type) and issubclass(kind, nn.Module) and _may_create(kind, known)):
-        raise ValueError(f"{path} ({origin[1]}) was added during the loop, and cannot be created from a saved state")
-    layer: nn.Module = object.__new__(kind)
-    nn.Module.__init__(layer)
-    return layer

@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from paramserver.torch.loop.data.digests import exact
 from paramserver.torch.loop.seeds import seed_all, seed_of
 from paramserver.torch.loop.state.digest import digest
-from paramserver.torch.loop.state.identity import DATA, EPOCHS, written_files
+from paramserver.torch.loop.state.identity import DATA, EPOCHS, hashed_data, written_files
 from paramserver.torch.loop.state.objects import Objects, comparable
 from paramserver.torch.loop.state.state_file import read, write
 from paramserver.torch.loop.state.variables import copied
@@ -24,13 +25,14 @@ class Position:
     #: The next step, counted in the run and in the current call of `steps`.
     number: int = 0
     index: int = 0
+    #: The number of finished epochs.
     epoch: int = 0
     #: The calls of `steps` in this epoch that have had a batch.
     calls: int = 0
     #: The fingerprint of the data in this epoch's first call of `steps`.
     data: dict[str, Any] | None = None
-    #: A hash of the fingerprint in the first epoch.
-    first_data: str = ""
+    #: The fingerprint in the first epoch.
+    first_data: dict[str, Any] | None = None
     #: The results of `broadcast` before the loop, and before the first step of this epoch.
     before_loop: list[Any] = field(default_factory=list)
     before_steps: list[Any] = field(default_factory=list)
@@ -49,8 +51,8 @@ class LoopState:
         self.objects = objects
         self.position = position
         self.shards = shards
-        #: The argument of `epochs`.
-        self.epochs = 0
+        #: The arguments of `run.epochs`.
+        self.epochs = range(0)
         self.last_seed = position.seed
         #: `Step.state` of each part that has one.
         self.parts: dict[int, Any] = {}
@@ -61,6 +63,11 @@ class LoopState:
         self.constants: dict[str, int] = {}
         #: The objects at the top of the epoch, without the optimizers' moments, and perhaps without their tensors.
         self._epoch_start: dict[str, Any] = {}
+
+    @property
+    def epoch(self) -> int:
+        """The number that the script has for the current epoch."""
+        return self.epochs.start + self.position.epoch
 
     def seed(self, *place: object) -> None:
         """Seed the global generators for a place in the run."""
@@ -107,7 +114,7 @@ class LoopState:
             "batch": self.batch_digest() if is_in_steps else "",
             "unsaved": self.unsaved(),
             "constants": self.constants,
-            "epochs": self.epochs,
+            "epochs": [self.epochs.start, self.epochs.stop],
         }
 
     @property
@@ -120,7 +127,8 @@ class LoopState:
     def comparable(self) -> dict[str, Any]:
         """Return what must be equal in all processes, by the names that a message would use."""
         position = self.position
-        entries = {"the data": position.data, "the position": [position.seed, position.epoch, position.number]}
+        data = [*map(exact, (position.data or {}).values())]
+        entries = {"the data": data, "the position": [position.seed, position.epoch, position.number]}
         # Ignore train and eval modes after the last step, where the main process may have run a validation alone.
         return entries | comparable(self.objects.state(), has_modes=self._is_in_steps) | {"step.state": self.parts}
 
@@ -135,7 +143,9 @@ class LoopState:
     @property
     def origin(self) -> dict[str, str]:
         """The facts that a later start must share with this one, and that are known only inside the loop."""
-        entries = {DATA: self.position.first_data or "unknown", EPOCHS: str(self.epochs), SHARDS_KEY: str(self.shards)}
+        first_data = self.position.first_data
+        entries = {DATA: hashed_data(first_data) if first_data else "unknown", SHARDS_KEY: str(self.shards)}
+        entries |= {EPOCHS: str(len(self.epochs))}
         return entries | written_files()
 
     def save(self) -> tuple[int, Iterator[bytes]]:
