@@ -50,7 +50,7 @@ def differences(wheel: Path) -> list[str]:
 
 
 def train_in_a_new_environment(wheel: Path, folder: Path) -> None:
-    """Install the wheel in `folder`, and check that the first example of the README prints what it says."""
+    """Install the wheel in `folder`, and check that the README's job prints what it says."""
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     code, output = re.findall(r"```python\n([^`]*)```\n\n```\n(.*?)```", readme, re.DOTALL)[0]
     venv.create(folder / "venv")

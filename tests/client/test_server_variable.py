@@ -48,6 +48,7 @@ def test_an_unreachable_server_names_the_variable_only_if_it_was_used(
     assert VARIABLE not in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_a_worker_and_a_client_find_the_server_but_train_and_launch_stay_local(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

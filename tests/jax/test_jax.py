@@ -31,6 +31,7 @@ def loss(params: Any, x: Any, y: Any) -> Any:
 
 
 @pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.ci
 def test_fifty_steps_match_a_plain_loop(workers: int) -> None:
     how: dict[str, Any] = {
         "batch_size": 0,
@@ -51,6 +52,7 @@ def test_fifty_steps_match_a_plain_loop(workers: int) -> None:
     assert (result.predict(X) == np.asarray(scores(params, X).argmax(1))).mean() > 0.99
 
 
+@pytest.mark.ci
 def test_the_random_key_depends_on_the_step_and_not_on_the_worker() -> None:
     def noisy(params: Any, x: Any, y: Any, key: Any) -> Any:
         return loss(params, x * jax.random.bernoulli(key, 0.7, x.shape), y)
@@ -90,6 +92,7 @@ def test_text_labels_are_predicted() -> None:
 
 
 @pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.ci
 def test_several_inputs_and_targets_reach_the_loss_unchanged(workers: int) -> None:
     def joint(params: Any, x: Any, y: Any) -> Any:
         return loss(params, x["left"] + x["right"], y[0]) + ((y[1] - params["b"]) ** 2).mean()

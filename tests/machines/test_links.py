@@ -25,6 +25,7 @@ def job(size: int, shards: int, **server: object) -> Job:
     ).with_all_set()
 
 
+@pytest.mark.ci
 def test_a_message_may_take_longer_than_a_lease(network: Network, tmp_path: Path) -> None:
     server, far = network.add(), network.add()
     with Deployment([server], tmp_path, BASE) as deployment:

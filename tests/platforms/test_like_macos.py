@@ -35,10 +35,12 @@ def test_a_table_grows_with_the_same_bits_as_on_linux(macos: OtherSystem, tmp_pa
     assert macos.run("checks.py", "growing_table") == linux.run("checks.py", "growing_table")
 
 
+@pytest.mark.ci
 def test_children_end_with_their_parent(macos: OtherSystem) -> None:
     macos.check_that_children_end_with_their_parent()
 
 
+@pytest.mark.ci
 def test_a_worker_with_two_processes_trains_beside_a_linux_worker(macos: OtherSystem) -> None:
     macos.check_a_worker_beside_a_linux_worker()
 

@@ -43,6 +43,7 @@ def outcome(result: ps.Result) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("servers", [pytest.param(1, marks=pytest.mark.long), 2])
+@pytest.mark.ci
 def test_kills_change_neither_the_scores_nor_the_best_parameters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, servers: int
 ) -> None:

@@ -50,6 +50,7 @@ def test_a_script_without_faults_ends() -> None:
         ScriptWorld(seed, faults=()).run()
 
 
+@pytest.mark.ci
 def test_a_script_survives_faults() -> None:
     for seed in range(SEEDS):
         ScriptWorld(seed).run()
@@ -74,6 +75,7 @@ def test_a_script_survives_faults_while_its_states_are_verified(monkeypatch: pyt
 
 
 @pytest.mark.parametrize("is_cut_off", [False, True])
+@pytest.mark.ci
 def test_a_process_that_was_silent_catches_up_without_starting_again(is_cut_off: bool) -> None:
     fetched = 0
     for seed in range(15):

@@ -68,6 +68,7 @@ def waits(status: Status) -> str:
     return " | ".join(wait.reason for wait in status.waiting_for)
 
 
+@pytest.mark.ci
 def test_the_model_and_its_scores_are_those_of_scikit_learn_on_all_rows(cluster: Cluster) -> None:
     tables, control = write_patients(cluster.folder), cluster.server()
     for site in SITES:
@@ -125,6 +126,7 @@ def test_each_site_holds_out_a_share_of_its_rows(cluster: Cluster) -> None:
     assert result.metrics["test_rmse"] == pytest.approx(3**0.5)
 
 
+@pytest.mark.ci
 def test_a_network_trains_as_long_as_on_all_rows_and_labels_in_other_units_are_noticed(cluster: Cluster) -> None:
     control, x = cluster.server(), np.linspace(0, 1, 400)
     tables = {"kg": pd.DataFrame({"x": x, "y": 70 + x}), "g": pd.DataFrame({"x": x, "y": 1000 * (70 + x)})}
@@ -187,6 +189,7 @@ def test_the_bits_do_not_depend_on_the_order_of_arrival_on_processes_or_on_kills
     assert (last.best.loss, [*last.test]) == (undisturbed.best.loss, [*undisturbed.test])
 
 
+@pytest.mark.ci
 def test_a_site_that_is_gone_is_named_with_a_way_on_and_its_changed_rows_are_refused(cluster: Cluster) -> None:
     control, workers = cluster.server(), {}
     for slope, site in enumerate("abc"):

@@ -81,6 +81,7 @@ def test_an_aborted_partial_push_changes_nothing(cluster: Cluster) -> None:
     np.testing.assert_allclose(control.theta()["w"][0], -1.0, rtol=1e-5)
 
 
+@pytest.mark.ci
 def test_parameters_beyond_bf16_fail_the_job_and_say_where(cluster: Cluster) -> None:
     (cluster.folder / "grow.py").write_text(
         "import numpy as np\n"

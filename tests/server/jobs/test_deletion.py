@@ -70,6 +70,7 @@ def test_the_most_recent_job_leaves_no_file_and_stays_deleted(cluster: Cluster, 
 
 
 @pytest.mark.parametrize("servers", [1, pytest.param(2, marks=pytest.mark.long)])
+@pytest.mark.ci
 def test_an_earlier_job_is_deleted_while_the_next_one_runs(cluster: Cluster, servers: int) -> None:
     line = HeldLine(cluster, servers)
     line.submit("leak", SECRET)

@@ -77,6 +77,7 @@ X = torch.randn(64, 3, generator=torch.Generator().manual_seed(0))
 DATA = X, X.sum(dim=1, keepdim=True)
 
 
+@pytest.mark.ci
 def test_a_trained_module_continues_with_more_epochs_and_a_finished_run_loads_into_a_new_module(tmp_path: Path) -> None:
     expected, net, new = module(), module(), module()
     ps.train(expected, DATA, loss=torch.nn.MSELoss(), epochs=6, workers=0)

@@ -181,6 +181,7 @@ def test_embedding_tables_have_the_gradient_of_the_whole_batch() -> None:
     check_step(Tagger(sparse=True), stating(*MASKED["selected"]), ids, labels, shards=16)
 
 
+@pytest.mark.ci
 def test_several_servers_and_workers_give_identical_parameters() -> None:
     data, loss = examples(0), nn.CrossEntropyLoss(WEIGHT)
     here = nn.Sequential(nn.Embedding(9, CLASSES), nn.Conv1d(TOKENS, CLASSES, 1), nn.BatchNorm1d(CLASSES))

@@ -123,6 +123,7 @@ class Factors(torch.nn.Module):  # type: ignore[misc]
         return (self.user(x[:, 0]) * self.item(x[:, 1])).sum(1)
 
 
+@pytest.mark.ci
 def test_a_module_of_embeddings_alone_continues_from_an_earlier_run(tmp_path: Path) -> None:
     whole, halves = module(Factors), module(Factors)
     ps.train(
@@ -234,6 +235,7 @@ class MoreInEvaluation(Factors):
         return output if self.training else output + self.item(x[:, 2]).sum(1)
 
 
+@pytest.mark.ci
 def test_validation_finds_rows_that_training_does_not_look_up() -> None:
     net = module(MoreInEvaluation)
     result = ps.train(net, (IDS, VALUES), validation=(IDS[:9], VALUES[:9]), loss=LOSS, workers=0, **SETTINGS)

@@ -76,6 +76,7 @@ def test_training_and_scores_match_a_plain_loop_with_the_same_initial_rows() -> 
     assert result.metrics["test_loss"] == pytest.approx(result.best.loss, rel=1e-12)
 
 
+@pytest.mark.ci
 def test_ten_billion_rows_train_and_predict_and_the_module_stays_unchanged(tmp_path: Path) -> None:
     module = Net()
     before = copy.deepcopy(module)
@@ -111,6 +112,7 @@ def test_validation_pulls_the_rows_of_one_block_at_a_time(monkeypatch: pytest.Mo
     assert pulled[:3] == [3 * 1024, 3 * 1024, 3 * 952]
 
 
+@pytest.mark.ci
 def test_threads_can_predict_at_the_same_time() -> None:
     result = ps.train(Net(), DATA, **SETTINGS)
     expected = load(result)(torch.from_numpy(IDS[:50])).detach().numpy()
@@ -133,6 +135,7 @@ def test_custom_metrics_get_all_outputs() -> None:
 
 
 @pytest.mark.parametrize("how", ["result", "saved", "directory", "run"])
+@pytest.mark.ci
 def test_training_continues_from_an_earlier_model(how: str, tmp_path: Path) -> None:
     first = ps.train(Net(), DATA, run=tmp_path / "directory", **SETTINGS | {"steps": 3})
     first.save(tmp_path / "saved")
@@ -154,6 +157,7 @@ def test_a_whole_weight_can_be_the_start_of_a_meta_weight() -> None:
     np.testing.assert_allclose(second.predict(SMALL_IDS), expected, atol=1e-12)
 
 
+@pytest.mark.ci
 def test_a_module_of_one_meta_weight_can_limit_its_rows() -> None:
     module = nn.EmbeddingBag(HUGE, 1, sparse=True, device="meta")
     data = IDS, VALUES[:, None].astype(np.float32)

@@ -66,6 +66,7 @@ ONE_STEP: dict[str, Any] = {"steps": 1}
 
 
 @pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.ci
 def test_fifty_steps_match_a_plain_loop(workers: int) -> None:
     ours, theirs = network(), network()
     ps.train(ours, (IMAGES, LABELS), loss=LOSS, workers=workers, **FULL_BATCH)
@@ -113,6 +114,7 @@ def test_groups_have_their_own_rate_and_weight_decay() -> None:
 
 
 @pytest.mark.parametrize("processes", [{"workers": 0}, {"workers": 1, "servers": 2}], ids=["here", "two servers"])
+@pytest.mark.ci
 def test_clipping_matches_a_plain_loop_and_excludes_running_statistics(processes: dict[str, int]) -> None:
     ours, theirs = network(torch.nn.BatchNorm2d(6)), network(torch.nn.BatchNorm2d(6))
     how: dict[str, Any] = {"optimizer": "sgd", "learning_rate": 0.1, "clip_norm": 0.05}
@@ -127,6 +129,7 @@ def test_clipping_matches_a_plain_loop_and_excludes_running_statistics(processes
         torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=1e-3, atol=2e-5)
 
 
+@pytest.mark.ci
 def test_four_shards_learn_as_well_as_a_plain_loop() -> None:
     ours, theirs = network(torch.nn.BatchNorm2d(6)), network(torch.nn.BatchNorm2d(6))
     result = ps.train(
@@ -172,6 +175,7 @@ def test_the_workers_of_a_server_train_a_named_module_without_waiting_for_each_o
     assert (fetched(torch.from_numpy(IMAGES)).argmax(1).numpy() == LABELS).mean() > 0.8
 
 
+@pytest.mark.ci
 def test_dropout_and_augmentation_are_bit_identical_in_any_process_despite_kills(tmp_path: Path) -> None:
     class Noisy(torch.utils.data.Dataset):  # type: ignore[misc]
         targets = LABELS
@@ -297,6 +301,7 @@ def test_several_inputs_reach_the_module_in_the_form_that_it_expects() -> None:
     ps.train(torch.nn.Linear(4, 1), ([*a], y[:, None].float()), loss=torch.nn.MSELoss(), workers=0, steps=1)
 
 
+@pytest.mark.ci
 def test_a_batch_of_one_row_is_normalised_with_the_running_statistics() -> None:
     def normalised() -> Any:
         torch.manual_seed(0)
@@ -421,6 +426,7 @@ def test_text_labels_are_numbered_alphabetically_and_predicted() -> None:
         ps.train(module, (x, y), loss=LOSS, test=(x, np.full(200, "plum")), workers=0, **FULL_BATCH)
 
 
+@pytest.mark.ci
 def test_columns_of_values_keep_their_shape() -> None:
     x = RNG.normal(size=(100, 3)).astype(np.float32)
     y = (x @ [1, 2, 3])[:, None].astype(np.float32)
@@ -469,9 +475,9 @@ def test_several_gpus_are_assigned_round_robin(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     found = []
     for rank in "012":
-        monkeypatch.setenv("LOCAL_RANK", rank)
-        found.append(layers.default_device())
-    assert found == ["cuda:0", "cuda:1", "cuda:0"]
+        monkeypatch.setenv("PARAMSERVER_LOCAL_RANK", rank)
+        found.append({layers.device_for(""), layers.device_for("cuda")})
+    assert (found, layers.device_for("cuda:1")) == ([{"cuda:0"}, {"cuda:1"}, {"cuda:0"}], "cuda:1")
 
 
 @pytest.mark.long
@@ -483,6 +489,7 @@ def test_the_example_learns(tmp_path: Path) -> None:
     assert float(done.stdout) > 0.9
 
 
+@pytest.mark.ci
 def test_a_job_file_names_a_module(tmp_path: Path) -> None:
     (tmp_path / "net.py").write_text(NETWORK)
     np.savez(tmp_path / "train.npz", x=IMAGES, y=LABELS)
@@ -503,6 +510,7 @@ def test_a_job_file_names_a_module(tmp_path: Path) -> None:
         Model(network(), LOSS)
 
 
+@pytest.mark.ci
 def test_a_job_averages_running_statistics_as_train_does(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     data = f"def data():\n    return torch.load({str(tmp_path / 'data.pt')!r})\n"
     (tmp_path / "net.py").write_text(f"{NETWORK}\n\n{data}")

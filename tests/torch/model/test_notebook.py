@@ -44,6 +44,7 @@ torch.testing.assert_close(net.state_dict(), plain.state_dict())
 """
 
 
+@pytest.mark.ci
 def test_a_cell_shows_the_progress_and_the_result_and_the_module_has_the_trained_parameters(tmp_path: Path) -> None:
     notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in (DEFINE, TRAIN, COMPARE)])
     notebook.metadata.kernelspec = {"name": "python3", "display_name": "", "language": "python"}

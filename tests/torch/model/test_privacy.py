@@ -113,6 +113,7 @@ def test_repeated_rows_are_found_however_the_dataset_was_composed() -> None:
         )
 
 
+@pytest.mark.ci
 def test_a_second_private_call_must_continue_the_run(tmp_path: Any) -> None:
     net, how = nn.Linear(4, 2), PRIVATE | {"workers": 0, "steps": 2}
     first = ps.train(net, (X, Y), loss=LOSS, run=tmp_path / "run", **how)

@@ -53,6 +53,7 @@ def train(folder: Path, loss: Any, width: int = 4) -> torch.nn.Module:
         (functional.binary_cross_entropy_with_logits, True),
     ],
 )
+@pytest.mark.ci
 def test_a_class_gives_the_predictions_and_the_loss_of_the_trained_module(
     tmp_path: Path, name: str, loss: Any, is_binary: bool
 ) -> None:
@@ -63,6 +64,7 @@ def test_a_class_gives_the_predictions_and_the_loss_of_the_trained_module(
     assert torch.equal(load(tmp_path / name, Net)(X), output)
 
 
+@pytest.mark.ci
 def test_an_object_stays_as_it_is_and_must_fit(tmp_path: Path) -> None:
     trained, passed = train(tmp_path, torch.nn.MSELoss(), width=5), Net(5)
     before = {name: tensor.clone() for name, tensor in passed.state_dict().items()}
@@ -87,6 +89,7 @@ def test_other_layers_give_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFi
     assert "the layers of this Net print differently" in caplog.text
 
 
+@pytest.mark.ci
 def test_a_loss_of_the_user_is_needed_only_to_evaluate(tmp_path: Path) -> None:
     output = train(tmp_path, own_loss)(X).detach()
     model = ps.load(tmp_path / "saved", Net)

@@ -32,6 +32,7 @@ def test_every_rank_refuses_an_impossible_number_of_servers(
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.ci
 def test_missing_ranks_are_reported_once_with_the_remedy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

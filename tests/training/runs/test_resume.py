@@ -169,6 +169,7 @@ def test_chaos_requires_a_job_that_can_recover(tmp_path: Path, job: Job) -> None
         run_chaos(job, 0, 0, tmp_path / "run")
 
 
+@pytest.mark.ci
 def test_a_state_directory_with_another_job_is_refused_before_any_worker_starts(tmp_path: Path, job: Job) -> None:
     run = tmp_path / "run"
     train(job, steps=2, workers=1, run=run, base=tmp_path)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from docs.generate import COMMAND, PAGE, generated_files
 from paramserver.tabular.solvers import LINEAR_RATES, NETWORK_RATES
 from paramserver.wire.job.optimizer_section import DEFAULT_LEARNING_RATES, OPTIMIZER_OPTIONS
@@ -11,6 +13,7 @@ from paramserver.wire.job.optimizer_section import DEFAULT_LEARNING_RATES, OPTIM
 DOCUMENT = PAGE.read_text(encoding="utf-8")
 
 
+@pytest.mark.ci
 def test_the_generated_files_are_current() -> None:
     outdated = [path.name for path, text in generated_files().items() if path.read_text(encoding="utf-8") != text]
     assert not outdated, f"run `{COMMAND}`"

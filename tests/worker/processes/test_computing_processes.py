@@ -39,8 +39,8 @@ class DiesOnce(Line):
 
     def loss_and_grad(self, params, batch):
         self.calls += 1
-        mark = Path("rank-" + os.environ.get("LOCAL_RANK", "none"))
-        if self.calls == 5 and "LOCAL_RANK" in os.environ and not mark.exists():
+        mark = Path("rank-" + os.environ.get("PARAMSERVER_LOCAL_RANK", "none"))
+        if self.calls == 5 and "PARAMSERVER_LOCAL_RANK" in os.environ and not mark.exists():
             mark.write_text(str(os.getpid()))
             os.kill(os.getpid(), signal.SIGKILL)
         return super().loss_and_grad(params, batch)
@@ -55,7 +55,7 @@ class Raises(Line):
 class NotFinite(Line):
     def loss_and_grad(self, params, batch):
         loss, gradient = super().loss_and_grad(params, batch)
-        return loss, {"w": gradient["w"] * (np.nan if os.environ["LOCAL_RANK"] == "1" else 1)}
+        return loss, {"w": gradient["w"] * (np.nan if os.environ["PARAMSERVER_LOCAL_RANK"] == "1" else 1)}
 
 class Killer(Line):
     def init(self, rng, batch):
@@ -81,7 +81,7 @@ class LearnsAndDiesOnce(Rows):
 
     def learn(self, params, places, batch, learning_rate):
         self.calls += 1
-        if self.calls == 3 and os.environ.get("LOCAL_RANK") == "1" and not Path("died").exists():
+        if self.calls == 3 and os.environ.get("PARAMSERVER_LOCAL_RANK") == "1" and not Path("died").exists():
             Path("died").touch()
             os.kill(os.getpid(), signal.SIGKILL)
         for place, label in zip(places["rows"], batch.y):
@@ -93,7 +93,7 @@ class DiesInValidation(Rows):
 
     def predict(self, params, batch):
         self.blocks += 1
-        if self.blocks == 2 and os.environ.get("LOCAL_RANK") == "1" and not Path("died-scoring").exists():
+        if self.blocks == 2 and os.environ.get("PARAMSERVER_LOCAL_RANK") == "1" and not Path("died-scoring").exists():
             Path("died-scoring").touch()
             os.kill(os.getpid(), signal.SIGKILL)
         return params["rows"].sum(axis=1) + params["b"]
