@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import numpy as np
@@ -108,10 +108,9 @@ def _launch(trial: Trial, script: Sequence[str], is_protected: bool) -> list[Rec
     command += "--processes", str(trial.processes), "--shards", str(trial.shards), *script
     environment = os.environ | {CHECK_VARIABLE: json.dumps(trial), "TMPDIR": str(root), "PWD": str(project)}
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
-    with (
-        landlock.writing_only_in([root, *_caches()]) if is_protected else nullcontext({}) as protection,
-        start_command(command, cwd=project, env=environment, **protection, **pipes) as launcher,
-    ):
+    with ExitStack() as stack:
+        protection = stack.enter_context(landlock.writing_only_in([root, *_caches()])) if is_protected else {}
+        launcher = stack.enter_context(start_command(command, cwd=project, env=environment, **protection, **pipes))
         try:
             errors = launcher.communicate()[1].decode(errors="replace").replace(str(project), str(Path.cwd())).strip()
         finally:

@@ -57,7 +57,7 @@ def writing_only_in(folders: Iterable[Path]) -> Iterator[dict[str, Any]]:
         _call(_RESTRICT_SELF, ruleset, 0)
 
     try:
-        for folder in (*folders, "/dev", "/proc"):
+        for folder in (*folders, Path("/dev"), Path("/proc")):
             descriptor = os.open(folder, os.O_RDONLY)
             try:
                 _call(_ADD_RULE, ruleset, _RULE_PATH_BENEATH, struct.pack("=Qi", rights, descriptor), 0)
