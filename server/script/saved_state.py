@@ -31,7 +31,9 @@ class RunIdentity(BaseModel, frozen=True):
         """Describe how this run differs from an earlier one."""
         phrases = differences(before.identity, self.identity)
         if not self.shares_attempt(before):
-            phrases += differences(_common(before.origin, self.origin), _common(self.origin, before.origin))
+            # A file that the earlier start has created is in its origin, but is part of this start's identity.
+            known = self.identity | self.origin
+            phrases += differences(_common(before.origin, known), _common(known, before.origin))
             # A file that was not read before makes a new run, unless the earlier start wrote it, as with a cache.
             # Only the first loop is checked, because later ones depend on its result.
             if not self.loop and not phrases:

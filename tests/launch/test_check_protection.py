@@ -26,6 +26,7 @@ def test_a_script_reads_everything_and_writes_only_to_copies(tmp_path: Path) -> 
     (project / "checkpoints").mkdir(parents=True)
     (tmp_path / "outside").mkdir()
     (project / "linked").symlink_to(tmp_path / "outside")
+    (project / "latest").symlink_to("checkpoints")
     names = "best.pt", "checkpoints/best.pt", "checkpoints/large.pt", "linked/best.pt"
     for name in names:
         (project / name).write_bytes(b"trained")
@@ -35,6 +36,7 @@ def test_a_script_reads_everything_and_writes_only_to_copies(tmp_path: Path) -> 
 
     allowed = [f"grep -q trained {name}" for name in (*names, "../outside/best.pt")]
     allowed += [f"echo > {name}" for name in ("best.pt", "checkpoints/best.pt", "checkpoints/new.pt", "linked/best.pt")]
+    allowed += ["echo > latest/best.pt", "rm latest"]
     refused = [f"echo > {name}" for name in ("checkpoints/large.pt", "../outside/best.pt", project / "best.pt")]
     refused += [f"rm {project}/best.pt", f"mv best.pt {project}/best.pt", f"mkdir {project}/new"]
     _, output = check(project, "train.py", *allowed, *refused)

@@ -163,7 +163,7 @@ def check(
 
     It runs some steps of the first loop in one process, in several, and with a kill, each time in a copy of this
     folder, and names the first object that differs. It also compares the parts of a batch with the whole batch. The
-    exit status is 1 if something differs; warnings do not change it. The script cannot change your files.
+    exit status is 1 if something differs; warnings do not change it. The script cannot overwrite your files.
     """
     from paramserver.client.script import script_job
     from paramserver.launch.check.script import check_script

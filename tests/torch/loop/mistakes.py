@@ -48,6 +48,9 @@ for epoch in run.epochs(20):
             if MISTAKE == "masked":
                 errors = errors[y > X.sum(1).quantile(0.3)]
             step.backward(errors.square().mean() * len(x) / 50 if MISTAKE == "sum" else errors.square().mean())
+        if MISTAKE == "second loop":
+            for x, _ in step:
+                step.backward(model(x).abs().sum() / 50)
         optimizer.step()
         optimizer.zero_grad()
         if MISTAKE == "logged":

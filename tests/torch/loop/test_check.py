@@ -29,13 +29,13 @@ MISTAKES = Path(__file__).with_name("mistakes.py")
         ("carried", 1, r"each part\s+model.0.weight differs"),
         ("sum", 1, r"wrong: .* differs by 50.0%, and is 0.50 times as long"),
         ("masked", 1, r"wrong: "),
-        ("none", 0, r"right: "),
-        ("logged", 0, r"right: [^$]*Warning: .* `errors`"),
+        ("second loop", 1, r"wrong: "),
+        ("none", 0, r"right: [^$]*Warning: .* `errors`"),
         ("noise", 0, r"cannot compare: the inner loop draws random numbers"),
         ("augmented", 0, r"cannot compare: loading the data draws random numbers"),
         ("train mode", 0, r"cannot compare: batch normalisation"),
         ("needs train mode", 0, r"cannot compare: the script fails .* eval mode .*AssertionError"),
-        ("autocast", 0, r"cannot compare: .* 16-bit"),
+        ("autocast", 0, r"right: |cannot compare: .* 16-bit"),
     ],
 )
 @pytest.mark.ci

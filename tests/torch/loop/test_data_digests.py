@@ -64,6 +64,13 @@ def test_other_values_are_other_data(other: Any) -> None:
     assert not is_same_data(data_digest([X, LABELS]), data_digest(other))
 
 
+def test_a_column_of_timestamps_hides_no_difference_in_the_others() -> None:
+    first, rounded, other = (
+        data_digest(torch.cat([torch.full((300, 1), 1.7e9), x], 1)) for x in (X, X.nextafter(X + 1), X.flip(0))
+    )
+    assert (is_same_data(first, rounded), is_same_data(first, other)) == (True, False)
+
+
 #: NOISE lists the last bit of each process's data, as another type of processor would change it.
 SCRIPT = """
 import os, torch

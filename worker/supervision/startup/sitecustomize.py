@@ -10,6 +10,7 @@ import codecs
 import hashlib
 import os
 import sys
+import time
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
@@ -23,6 +24,7 @@ _MAX_BYTES = 10**7
 _STANDARD_LIBRARY = os.path.dirname(hashlib.__file__) + os.sep
 _IGNORED_FOLDERS = {"site-packages", "dist-packages", "__pycache__", ".git"}
 
+STARTED_AT = time.time()
 STARTED_IN = os.getcwd()
 _PROJECT_FOLDERS = tuple(os.path.join(each, "") for each in (STARTED_IN, os.path.dirname(os.path.abspath(sys.argv[0]))))
 
@@ -37,11 +39,14 @@ _OWN_FILES = {
 #: The SHA-256 of each module and other file when it was first read; empty if this process has written it. The user may
 #: edit a file while the script loads its data, and then the version at `join` is not the one that runs.
 opened: dict[str, str] = {}
-#: The files in `opened` that may be the run's own results: those that are not text, and those opened with "r+".
-rewritable: set[str] = set()
+#: The files in `opened` that may be the run's own results: those that are not text, were opened with "r+", or were
+#: created by this process. Each counts as written if it was modified after the time that is given here.
+rewritable: dict[str, float] = {}
 #: The files in `opened` that the script has chosen by a relative path or an argument, each with that name.
 named: dict[str, str] = {}
 
+#: The files that this process has created and not yet read, such as a configuration with default values.
+_created: set[str] = set()
 _counts: dict[tuple[str, str], int] = {}
 
 
@@ -77,6 +82,10 @@ def _note_file(name: str, use: str) -> None:
     if file in opened:
         if use == "written":
             opened[file] = ""
+        elif file in _created and os.path.getsize(file) <= _MAX_BYTES:
+            _created.remove(file)
+            rewritable[file] = os.path.getmtime(file)
+            opened[file] = version_of(file)
         return
     is_named = file in _ARGUMENTS or not os.path.isabs(name)
     if not (is_named or name.startswith(_PROJECT_FOLDERS) or file.startswith(_PROJECT_FOLDERS)):
@@ -94,7 +103,9 @@ def _note_file(name: str, use: str) -> None:
     if use != "written":
         opened[file] = version_of(file)
         if use == "updated" or not _is_text(file):
-            rewritable.add(file)
+            rewritable[file] = STARTED_AT
+    elif not os.path.exists(file):
+        _created.add(file)
 
 
 def _count(use: str, ending: str) -> bool:

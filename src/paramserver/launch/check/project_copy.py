@@ -6,6 +6,7 @@ import heapq
 import shutil
 from contextlib import suppress
 from itertools import islice
+from os.path import realpath
 from pathlib import Path
 
 from paramserver.wire.errors import RequestError
@@ -58,13 +59,20 @@ def _copy_folders(project: Path, target: Path, excluded: Path) -> list[Path]:
         copy.mkdir()
         count += len(entries)
         for entry in entries:
-            if entry.is_file():
+            if _is_inner_link(entry, project):
+                (copy / entry.name).symlink_to(entry.readlink())
+            elif entry.is_file():
                 files.append(entry)
             elif entry.is_dir() and entry != excluded:
                 heapq.heappush(waiting, (is_hidden or entry.name.startswith("."), depth + 1, entry))
             else:
                 (copy / entry.name).symlink_to(entry)
     return files
+
+
+def _is_inner_link(entry: Path, project: Path) -> bool:
+    """Return whether an entry is a relative link within the project, such as `latest`, which works in the copy too."""
+    return entry.is_symlink() and not entry.readlink().is_absolute() and Path(realpath(entry)).is_relative_to(project)
 
 
 def _entries(folder: Path, limit: int) -> list[Path] | None:

@@ -89,7 +89,7 @@ def check_script(
         is_same &= _compare(expected, records, _CAUSE_WITH_RESTART, report)
 
         report("4. The whole batch as one part")
-        verdict = _compare_gradients(launch, root, shards)
+        verdict = _compare_gradients(launch, root, shards, steps)
         report(f"   {verdict.text}")
 
         files = [root / name / WARNINGS_FILE for name in ("one", "each", "kill")]
@@ -128,10 +128,14 @@ def _caches() -> list[Path]:
     """Return the folders outside the copy to which libraries download models and data."""
     caches = [cache_folder().parent]
     caches += [Path(os.environ[name]) for name in ("HF_HOME", "TORCH_HOME") if os.environ.get(name)]
-    for cache in caches:
-        with suppress(OSError):
-            cache.mkdir(parents=True, exist_ok=True)
-    return [each for each in caches if each.is_dir() and not Path.cwd().is_relative_to(each.resolve())]
+    project = Path.cwd()
+    folders = []
+    for cache in map(Path.resolve, caches):
+        if not (project.is_relative_to(cache) or cache.is_relative_to(project)):
+            with suppress(OSError):
+                cache.mkdir(parents=True, exist_ok=True)
+                folders.append(cache)
+    return folders
 
 
 def _compare(
@@ -147,16 +151,17 @@ def _compare(
     return True
 
 
-def _compare_gradients(launch: Callable[[Trial], object], root: Path, shards: int) -> Verdict:
+def _compare_gradients(launch: Callable[[Trial], object], root: Path, shards: int, steps: int) -> Verdict:
     gradients = []
     conditions = []
     for folder, parts in ((root / "parts", shards), (root / "whole", 1)):
         try:
-            launch(Trial(str(folder), 1, parts, compares_gradient=True))
+            launch(Trial(str(folder), steps, parts, compares_gradient=True))
         except JobFailed as error:
-            return cannot_compare(f"the script fails with the model in eval mode ({str(error).splitlines()[-1]})")
+            # The last line only gives the exit status.
+            return cannot_compare(f"the script fails with the model in eval mode ({str(error).splitlines()[-2:][0]})")
         if not (folder / CONDITIONS_FILE).exists():
-            return cannot_compare("the first step has no inner loop")
+            return cannot_compare("the first steps have no inner loop")
         gradients.append(np.load(folder / GRADIENT_FILE))
         conditions.append(Conditions(*json.loads((folder / CONDITIONS_FILE).read_bytes())))
     return judge(gradients[0], gradients[1], conditions[0], conditions[1])

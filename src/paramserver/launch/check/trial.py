@@ -11,7 +11,7 @@ CHECK_VARIABLE = "PARAMSERVER_CHECK"
 
 #: The file with a trial's warnings about the script.
 WARNINGS_FILE = "warnings.txt"
-#: The file with the first gradient of a trial.
+#: The file with the sum of a trial's gradients.
 GRADIENT_FILE = "gradient.npy"
 #: The file with a trial's `Conditions` as JSON.
 CONDITIONS_FILE = "conditions.json"
@@ -26,14 +26,14 @@ class Trial(NamedTuple):
     processes: int = 1
     #: The step before which the process is killed once.
     kill_at: int = -1
-    #: Whether the trial only records the first gradient, with the model in eval mode.
+    #: Whether the trial only records gradients, with the model in eval mode.
     compares_gradient: bool = False
 
 
 class Conditions(NamedTuple):
-    """How the first gradient was computed."""
+    """How the gradients were computed."""
 
-    #: The number of parts that have rows.
+    #: The largest number of parts that a batch has filled.
     parts: int
     #: Why even a correct loss could give another gradient with other parts; empty if nothing was noticed.
     obstacle: str = ""

@@ -140,8 +140,7 @@ def _open_loop(
         request.origin.update(
             identity.origin_of(objects) | ({SHARDS_KEY: str(settings.shards)} if settings.shards else {})
         )
-        if not replicas:
-            request.origin.update(identity.rewritable_files())
+        request.origin.update(identity.other_files())
         request.identity.update(identity.of_objects(objects) | ({"the name": name} if name else identity.of_script()))
         request.identity["local_steps"] = str(outer.settings if outer else 1)
         request.identity["wire"] = "bfloat16" if wire.uses_bfloat16 else "None"

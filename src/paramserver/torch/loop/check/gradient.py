@@ -1,4 +1,4 @@
-"""The loop of a trial that records the first gradient, and whatever could explain a difference in it."""
+"""The loop of a trial that adds up gradients, and notes whatever could explain a difference in them."""
 
 from __future__ import annotations
 
@@ -18,29 +18,47 @@ from paramserver.torch.loop.data.loader import loads_rows
 from paramserver.torch.loop.parts.step import Step
 from paramserver.torch.loop.seeds import seed_all
 from paramserver.torch.loop.state.digest import digest
+from paramserver.torch.loop.state.state_file import dumps, loads
 
 
 class GradientLoop(CheckedLoop):
-    """Runs the first inner loop with the model in eval mode, which turns off dropout and the statistics of a batch."""
+    """Computes the gradients of the first batches, each with the initial objects and with the model in eval mode.
 
-    #: The first value of `Conditions.obstacle` counts.
-    _obstacle = ""
-    _is_low_precision = False
+    Eval mode turns off dropout and the statistics of a batch. One batch would not be enough: its parts may have equal
+    numbers of tokens by chance, which hides a missing weight.
+    """
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._obstacle = ""
+        self._is_low_precision = False
+        self._parts = 0
+        self._gradient: Any = 0
+        self._initial_parameters = b""
 
     def steps(self, data: Iterable[Any]) -> Generator[Step, None, None]:
-        """Yield the first step. The process ends after its first inner loop."""
+        """Yield the first steps of this call, and then end the process."""
+        objects = self.state.objects
+        initial_state = dumps(objects.state())
+        self._initial_parameters = digest(objects.tensors().parameters)
         if isinstance(data, DataLoader) and not loads_rows(data) and data.collate_fn is not default_collate:
             self._note("the loader's collate_fn gets one part at a time, and may draw random numbers")
         for step in super().steps(data):
             if None in (self.state.position.data or {}).values():
                 self._note("the dataset has a random generator of its own")
-            step._parts = self._first_parts
+            step._parts = self._recorded_parts
             yield step
+            objects.restore(loads(initial_state, objects.device))
+        self.leave()
 
     def _note(self, obstacle: str) -> None:
         self._obstacle = self._obstacle or obstacle
 
-    def _first_parts(self, step: Step, batch: DivisibleBatch) -> Iterator[object]:
+    def _recorded_parts(self, step: Step, batch: DivisibleBatch) -> Iterator[object]:
+        if digest(self.state.objects.tensors().parameters) != self._initial_parameters:
+            # An optimizer such as Adam magnifies rounding, so this gradient would differ even for a correct loss.
+            yield from self.inner.parts(step, batch)
+            return
         for layer in self.state.objects.layers.all().values():
             # cuDNN computes the gradient of a recurrent layer only in train mode.
             layer.training = isinstance(layer, torch.nn.RNNBase) and not layer.dropout
@@ -60,8 +78,8 @@ class GradientLoop(CheckedLoop):
                 yield data
                 if self._has_drawn():
                     self._note("the inner loop draws random numbers, even with the model in eval mode")
-        self._write_gradient(len(batch.sizes))
-        self.leave()
+        self._parts = max(self._parts, len(batch.sizes))
+        self._add_gradient()
 
     def _on_layer(self, layer: torch.nn.Module, _inputs: object) -> None:
         if isinstance(layer, torch.nn.modules.batchnorm._BatchNorm) and (layer.training or layer.running_mean is None):
@@ -79,11 +97,15 @@ class GradientLoop(CheckedLoop):
         on_device = None if device.type == "cpu" else torch.get_device_module(device).get_rng_state(device)
         return digest([random.getstate(), np.random.get_state(), torch.get_rng_state(), on_device])
 
-    def _write_gradient(self, parts: int) -> None:
-        parameters = [p for p in self.state.objects.tensors().parameters.values() if p.requires_grad]
-        gradients = [torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in parameters]
-        flat = torch.cat([each.detach().float().cpu().flatten() for each in gradients])
-        np.save(self._folder / GRADIENT_FILE, flat.numpy())
-        has_16_bits = self.inner.wire.uses_bfloat16 or any(p.element_size() < 4 for p in parameters)
-        conditions = Conditions(parts, self._obstacle, self._is_low_precision or has_16_bits)
-        (self._folder / CONDITIONS_FILE).write_text(json.dumps(conditions), encoding="utf-8")
+    def _add_gradient(self) -> None:
+        trained = self.state.objects.trained.values()
+        gradients = [torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in trained]
+        self._gradient += torch.cat([each.detach().float().cpu().flatten() for each in gradients]).numpy()
+        self._is_low_precision |= self.inner.wire.uses_bfloat16 or any(p.element_size() < 4 for p in trained)
+
+    def _finish(self) -> None:
+        if self._parts:
+            np.save(self._folder / GRADIENT_FILE, self._gradient)
+            conditions = Conditions(self._parts, self._obstacle, self._is_low_precision)
+            (self._folder / CONDITIONS_FILE).write_text(json.dumps(conditions), encoding="utf-8")
+        super()._finish()

@@ -30,6 +30,9 @@ ROUNDING_WARNING = (
 #: The relative error that counts as rounding, unless the dtype is less precise. It is about 100 times that of float32.
 _TOLERANCE = 1e-5
 
+#: Values count by their logarithm if their root mean square is above this, which is not a common constant in data.
+_LARGE = 11.3
+
 #: The weights of the projection. They stay away from 0, so that every value counts. The numbers of `RandomState` are
 #: the same in every version of numpy.
 _DRAWN = np.random.RandomState(0).random_sample(1 << 14) - 0.5
@@ -95,6 +98,10 @@ def _project(array: Any) -> tuple[float, float]:
         with np.errstate(all="ignore"):
             if not math.isfinite(square := values @ values):
                 values = np.nan_to_num(values, posinf=0, neginf=0)
+                square = values @ values
+            if square > len(values) * _LARGE**2:
+                # Otherwise a column of large numbers, such as timestamps, would hide differences in the other columns.
+                values = np.arcsinh(values)
                 square = values @ values
             projection += _weight(number) * float(values @ _WEIGHTS[: len(values)])
         squares += float(square)

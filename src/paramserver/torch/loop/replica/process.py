@@ -37,6 +37,7 @@ RESTART = 75
 _startup = sys.modules.get("sitecustomize")
 
 STARTED_IN = Path(getattr(_startup, "STARTED_IN", None) or Path.cwd())
+STARTED_AT: float = getattr(_startup, "STARTED_AT", 0.0)
 
 #: Empty unless a worker has started this process.
 JOB_ID = os.environ.get(JOB_VARIABLE, "")
@@ -45,7 +46,7 @@ learnt: dict[str, dict[str, Any]] = json.loads(os.environ.pop(_LEARNT_VARIABLE, 
 
 #: The files that this process has opened; see `sitecustomize`.
 opened: dict[str, str] = getattr(_startup, "opened", {})
-rewritable: set[str] = getattr(_startup, "rewritable", set())
+rewritable: dict[str, float] = getattr(_startup, "rewritable", {})
 named: dict[str, str] = getattr(_startup, "named", {})
 
 #: Whether this process has skipped steps that the run had taken before it started.

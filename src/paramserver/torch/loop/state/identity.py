@@ -6,6 +6,7 @@ import re
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,6 @@ import torch
 
 from paramserver.models.loading.import_path import is_installed
 from paramserver.models.loading.imported_files import sources_of
-from paramserver.system.processes import started_at
 from paramserver.torch.loop.data.digests import exact
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.seeds import is_seeded
@@ -44,9 +44,7 @@ def of_script() -> dict[str, str]:
     if (script := process.script_file()) is None or not script.is_file():
         return {}
     files = {each.file for each in sources_of(script.name, script.parent).values()}
-    files.update(
-        Path(name) for name, version in [*process.opened.items()] if version and name not in process.rewritable
-    )
+    files.update(Path(name) for name in _settings() if process.opened[name])
     # Use `vars`, because `getattr` would load the lazy modules of some libraries.
     names = (vars(each).get("__file__") for each in [*sys.modules.values()] if isinstance(each, type(sys)))
     files.update(Path(name) for name in names if isinstance(name, str) and "site-packages" not in name)
@@ -57,9 +55,15 @@ def of_script() -> dict[str, str]:
     return identity
 
 
-def rewritable_files() -> dict[str, str]:
-    """Return the versions of the files that the script has read and may replace, such as weights, for `Loop.origin`."""
-    names = _in_project(map(Path, [*process.rewritable]))
+@cache
+def _settings() -> frozenset[str]:
+    """Return the modules and text files that the script has read before its first `join`. All processes must agree."""
+    return frozenset(name for name, version in [*process.opened.items()] if version and name not in process.rewritable)
+
+
+def other_files() -> dict[str, str]:
+    """Return the versions of all other files that it has read, for `Loop.origin`. They may be the run's own results."""
+    names = _in_project(map(Path, {*process.opened} - _settings()))
     return {name: DIGEST_PREFIX + process.opened[str(file)] for file, name in names.items()} | written_files()
 
 
@@ -67,10 +71,10 @@ def written_files() -> dict[str, str]:
     """Return the project's files that this run has written, for `Loop.origin`."""
     files = [Path(name) for name, version in [*process.opened.items()] if not version]
     # `torch.save` and other native code write files without telling Python.
-    for file in map(Path, [*process.rewritable]):
+    for name in {*process.opened} - _settings():
         with suppress(OSError):
-            if file.stat().st_mtime > started_at():
-                files.append(file)
+            if Path(name).stat().st_mtime > process.rewritable.get(name, process.STARTED_AT):
+                files.append(Path(name))
     return dict.fromkeys(_in_project(files).values(), WRITTEN)
 
 
