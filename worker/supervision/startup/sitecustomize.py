@@ -26,7 +26,11 @@ _IGNORED_FOLDERS = {"site-packages", "dist-packages", "__pycache__", ".git"}
 
 STARTED_AT = time.time()
 STARTED_IN = os.getcwd()
-_PROJECT_FOLDERS = tuple(os.path.join(each, "") for each in (STARTED_IN, os.path.dirname(os.path.abspath(sys.argv[0]))))
+
+#: A container may start in the root folder, but that does not make /proc and /etc part of the project.
+_PROJECT_FOLDERS = tuple(
+    each + os.sep for each in (STARTED_IN, os.path.dirname(os.path.abspath(sys.argv[0]))) if os.path.basename(each)
+)
 
 #: The files that the command line may name, as in `--config FILE` and `--config=FILE`.
 _ARGUMENTS = {os.path.abspath(name): name for name in (each.rpartition("=")[2] for each in sys.argv[1:])}
