@@ -29,7 +29,7 @@ scheduler, best = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5), Variables(
 run = join(model, optimizer, scheduler, best)
 for epoch in run.epochs(20):
     if MISTAKE == "hook" and epoch == 1:
-        model[2].bias.register_hook(torch.zeros_like)
+        model[3].bias.register_hook(torch.zeros_like)
     for step in run.steps(loader):
         for x, y in step:
             if MISTAKE == "rank":

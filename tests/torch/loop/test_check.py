@@ -21,7 +21,7 @@ MISTAKES = Path(__file__).with_name("mistakes.py")
 @pytest.mark.parametrize(
     ("mistake", "status", "words"),
     [
-        ("hook", 1, r"the same bits\s+3\. .*\s+model.2.bias differs before step 16"),
+        ("hook", 1, r"the same bits\s+3\. .*\s+model.3.bias differs before step 16"),
         ("counter", 1, r"the same bits\s+3\. .*\s+SGD.param_groups differs before step 16"),
         ("main", 1, r"each part\s+StepLR.last_epoch differs before step 6"),
         ("clock", 1, r"each part\s+Variables.loss differs before step 6"),
