@@ -214,7 +214,7 @@ def run_chaos(
     undisturbed = train(job, workers=workers, run=run / "undisturbed", base=base, progress=progress)
     # With the defaults that `train` has filled in.
     job = undisturbed.job
-    every_s = min(job.server.snapshot_every_s, SNAPSHOT_EVERY_S)
+    every_s = min(job.server.snapshot_every_s or SNAPSHOT_EVERY_S, SNAPSHOT_EVERY_S)
     often = job.model_copy(update={"server": job.server.model_copy(update={"snapshot_every_s": every_s})})
     chaos = Chaos(seed, kills, undisturbed.steps, on_event)
     clusters: list[LocalCluster] = []
