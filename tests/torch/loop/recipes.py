@@ -30,10 +30,12 @@ class Recipe:
         self.optimizer = torch.optim.SGD(trained.parameters(), 0.01, momentum=0.5)
         model.body.requires_grad_(name != "added parameters")
         model.teacher, model.temperature = copy.deepcopy(model.head).requires_grad_(False), 1.0
+        if name == "added parameters":
+            model.head.append(nn.PReLU(3).requires_grad_(False))
 
     def begin_epoch(self, epoch: int) -> None:
         if self.name == "added parameters" and epoch == 1:
-            self.model.head.append(added := nn.PReLU(3))
+            added = self.model.head[1].requires_grad_(True)
             self.optimizer.add_param_group({"params": [added.weight], "lr": 0.1})
             self.optimizer.add_param_group({"params": self.model.body.requires_grad_(True).parameters()})
             self.model.head[0].bias.requires_grad_(False)

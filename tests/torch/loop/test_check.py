@@ -27,7 +27,7 @@ MISTAKES = Path(__file__).with_name("mistakes.py")
         ("clock", 1, r"each part\s+Variables.loss differs before step 6"),
         ("rank", 1, r"each part\s+model.0.weight differs"),
         ("carried", 1, r"each part\s+model.0.weight differs"),
-        ("sum", 1, r"wrong: .* differs by 50.0%, and is 0.50 times as long"),
+        ("sum", 1, r"wrong: .* differs by 50.0%, and its norm is 0.50 times as large"),
         ("masked", 1, r"wrong: "),
         ("second loop", 1, r"wrong: "),
         ("none", 0, r"right: [^$]*Warning: .* `errors`"),

@@ -16,8 +16,8 @@ from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 from typing import Any
 
-#: A script that reads more files with one ending, or larger ones, is reading data, such as images or a corpus.
-_MAX_FILES_PER_ENDING = 200
+#: A script that reads more files with the same extension, or larger ones, is reading data, such as images or a corpus.
+_MAX_FILES_PER_EXTENSION = 200
 _MAX_FILES = 2000
 _MAX_BYTES = 10**7
 
@@ -112,11 +112,11 @@ def _note_file(name: str, use: str) -> None:
         _created.add(file)
 
 
-def _count(use: str, ending: str) -> bool:
+def _count(use: str, extension: str) -> bool:
     """Count a file, unless there are too many already."""
-    if _counts.get((use, ending), 0) == _MAX_FILES_PER_ENDING or _counts.get((use, "all"), 0) == _MAX_FILES:
+    if _counts.get((use, extension), 0) == _MAX_FILES_PER_EXTENSION or _counts.get((use, "all"), 0) == _MAX_FILES:
         return False
-    for key in ((use, ending), (use, "all")):
+    for key in ((use, extension), (use, "all")):
         _counts[key] = _counts.get(key, 0) + 1
     return True
 

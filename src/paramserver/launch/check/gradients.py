@@ -46,8 +46,8 @@ def judge(of_parts: Array, of_whole: Array, parts: Conditions, whole: Conditions
     if parts.is_low_precision and distance < _LOW_PRECISION_TOLERANCE:
         return cannot_compare(f"the gradients differ by {distance:.1%}, which 16-bit numbers may explain")
     return Verdict(
-        f"wrong: the gradient of the parts differs by {distance:.1%}, and is {length_of_parts / length:.2f} "
-        "times as long.\n   If the loss is not a mean over the rows, pass weight= or reduction= to step.backward.\n"
+        f"wrong: the gradient of the parts differs by {distance:.1%}, and its norm is {length_of_parts / length:.2f} "
+        "times as large.\n   If the loss is not a mean over the rows, pass weight= or reduction= to step.backward.\n"
         "   If it compares rows with each other, it sees one part at a time: use shards=1 for the plain result.",
         is_wrong=True,
     )

@@ -72,7 +72,7 @@ def check_script(
         def launch(trial: Trial) -> list[Record]:
             return _launch(trial, command, is_protected)
 
-        report(f"1. All {shards} parts in one process")
+        report("1. One process for all parts")
         expected = dict(launch(Trial(str(root / "one"), steps, shards)))
         steps_run = max(expected, default=0)
         if steps_run < 2:
@@ -144,7 +144,7 @@ def _compare(
     for step, digests in records:
         expected_digests = expected.get(step, {"the number of steps": ""})
         if names := [name for name in expected_digests | digests if expected_digests.get(name) != digests.get(name)]:
-            more = f", and so do {len(names) - 1} other values" if len(names) > 2 else ""
+            more = f" ({len(names)} values differ in all)" if len(names) > 1 else ""
             report(f"   {names[0]} differs before step {step}{more}.\n   {cause}.")
             return False
     report("   the same bits")

@@ -33,9 +33,9 @@ class Trial(NamedTuple):
 class Conditions(NamedTuple):
     """How the gradients were computed."""
 
-    #: The largest number of parts that a batch has filled.
+    #: The largest number of non-empty parts in any batch.
     parts: int
-    #: Why even a correct loss could give another gradient with other parts; empty if nothing was noticed.
+    #: Why even a correct loss could give a different gradient when the batch is split; empty if nothing was noticed.
     obstacle: str = ""
     is_low_precision: bool = False
 

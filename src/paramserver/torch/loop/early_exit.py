@@ -35,9 +35,9 @@ def instruction() -> tuple[CodeType, int]:
 def is_left_on_purpose(head: tuple[CodeType, int]) -> bool:
     """Return whether the generator that calls this is being closed by `break` or `return`, and not by an exception.
 
-    These statements drop the iterator with an instruction that cannot raise. A loop over `islice` drops it at its
-    `head`. At the head of another loop, that loop's iterator has raised. Any other instruction counts as an exception,
-    so a future Python could make a run continue after `break`, but not finish after an error.
+    These statements drop the iterator with an instruction that cannot raise. An exhausted `islice` drops it at `head`,
+    the loop's own FOR_ITER. So does a `zip` whose other iterator raises, which is mistaken for `break`. Any other
+    instruction counts as an exception, so that an unknown one makes a run continue rather than finish too early.
     """
     code, offset = now = instruction()
     name = dis.opname[code.co_code[offset]]

@@ -5,7 +5,7 @@ data with floating-point values has a hash of all bits, and after it what roundi
 
     HASH_OF_ALL HASH_WITHOUT_FLOATS DIRECTION SIZE TOLERANCE
 
-DIRECTION is a fixed random projection of the normalised arrays, and SIZE is the sum of the logarithms of their lengths.
+DIRECTION is a fixed random projection of the normalised arrays, and SIZE a weighted sum of their lengths' logarithms.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ ROUNDING_WARNING = (
 #: The relative error that counts as rounding, unless the dtype is less precise. It is about 100 times that of float32.
 _TOLERANCE = 1e-5
 
-#: Values count by their logarithm if their root mean square is above this, which is not a common constant in data.
+#: A block is scaled logarithmically if its root mean square exceeds this, which widens its tolerance about 100 times.
+#: The value is unusual, so that real data rarely lies on the threshold.
 _LARGE = 11.3
 
 #: The weights of the projection. They stay away from 0, so that every value counts. The numbers of `RandomState` are
