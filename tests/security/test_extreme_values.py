@@ -271,6 +271,8 @@ def test_the_main_process_of_a_members_script_harms_only_that_script(team: tuple
         worker = RawWorker(member, "raw", pb.Join())
         worker.send_bytes(changed if kind == "join" else usual["join"].SerializeToString())
         if kind != "join":
+            # As a real process does. The server answers later if it first has to verify a saved state.
+            worker.until("job")
             worker.send(progress=pb.Progress())
             plan = pb.TrainRequest(progress=pb.Progress(plan=worker.until("round").round.plan.number))
             if kind in KINDS:
