@@ -61,6 +61,11 @@ def test_the_readme_is_short_and_its_times_are_the_measured_ones() -> None:
     performance = (ROOT / "docs/performance.md").read_text(encoding="utf-8")
     ratios = [float(ratio) for ratio in re.findall(r"^\| \d × \d \| \S+ \| \S+ \| (\S+) \| \S+ \|", performance, re.M)]
     assert f"a step took {min(ratios):.1f} to {max(ratios):.1f} times as long" in README
+    loops = re.findall(r"^\| (\d) × \d.* \| (\S+) \(\S+ to \S+\) \|$", performance, re.M)
+    several = [float(ratio) for machines, ratio in loops if machines != "1"]
+    one = [float(ratio) for machines, ratio in loops if machines == "1"]
+    assert f"your loop took {min(several):.1f} to {max(several):.1f} times as long" in README
+    assert f"on one machine gave ratios of {min(one):.1f} to {max(one):.1f}" in README
 
 
 def test_the_help_cuts_off_no_summary_and_gives_flags_no_type(
