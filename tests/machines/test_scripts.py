@@ -71,3 +71,51 @@ def test_the_status_suggests_bfloat16_if_the_links_are_the_limit(network: Networ
     launch(machines, network.folder)
     status = machines[0].start([*CLI, "status", "--server", "@run/logs/server.address"], KEY, stdout=subprocess.PIPE)
     assert b'wire="bfloat16"' in status.communicate()[0]
+
+
+#: NOISE changes the last bit of a machine's data, as another type of processor would. The loop ends when four processes
+#: with different GPUs have taken part.
+UNEQUAL = """
+import os, torch
+from pathlib import Path
+from paramserver.torch import join
+assert not {"RANK", "WORLD_SIZE", "LOCAL_RANK"} & {*os.environ}
+rate = float(Path("rate.conf").read_text())
+X = torch.arange(256.0).view(64, 4).sin()
+X += float(os.environ["NOISE"]) * X.flip(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), rate)
+run = join(model, optimizer)
+for epoch in run.epochs(10**6):
+    for step in run.steps(X.split(16)):
+        for x in step:
+            step.backward(model(x).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+    Path("gpu-" + os.environ["CUDA_VISIBLE_DEVICES"]).touch()
+    if run.broadcast(len([*Path().glob("gpu-*")]) == 4):
+        break
+"""
+
+
+def test_unequal_machines_divide_their_gpus_accept_rounded_data_and_notice_an_edit(network: Network) -> None:
+    folder = network.folder
+    machines = [network.add(), network.add()]
+    hardware = [{"CUDA_VISIBLE_DEVICES": "2,3", "NOISE": "0"}, {"CUDA_VISIBLE_DEVICES": "6,7", "NOISE": "2e-7"}]
+    (folder / "train.py").write_text(UNEQUAL, encoding="utf-8")
+
+    def train(rate: str) -> str:
+        (folder / "rate.conf").write_text(rate, encoding="utf-8")
+        group = KEY | {"WORLD_SIZE": "2", "MASTER_ADDR": machines[0].host}
+        command = *CLI, "launch", "--processes", 2, "--run", "run", "train.py"
+        with (folder / "log").open("wb") as log:
+            launchers = [
+                each.start(command, group | hardware[n] | {"RANK": str(n)}, stdout=log, stderr=log)
+                for n, each in enumerate(machines)
+            ]
+        assert [each.wait(200) for each in launchers] == [0, 0], (folder / "log").read_text()
+        return (folder / "log").read_text()
+
+    assert "differs very slightly" in train("0.1")
+    assert sorted(file.name for file in folder.glob("gpu-*")) == ["gpu-2", "gpu-3", "gpu-6", "gpu-7"]
+    assert "rate.conf has changed" in train("0.2")
