@@ -18,6 +18,7 @@ from paramserver.system.signals import exit_now
 from paramserver.system.sockets import run
 from paramserver.system.streams import tolerate_any_encoding
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.child_process import RESTART_EXIT_STATUS
 from paramserver.wire.errors import ParamserverError, ProtocolError, exit_status
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import report_error
@@ -31,7 +32,6 @@ from paramserver.worker.reconnect import work_until_signalled
 from paramserver.worker.runner import Runner
 from paramserver.worker.session import WorkerSession
 from paramserver.worker.supervision.job_files import note_line
-from paramserver.worker.supervision.pipes import RESTART_EXIT_STATUS
 from paramserver.worker.supervision.worker import report_exit_status
 
 

@@ -7,7 +7,9 @@ from pathlib import Path
 
 from paramserver.system.cores import LOCAL_RANK_VARIABLE, gpus_of, local_rank
 from paramserver.system.supervisor import ONE_THREAD, child_environment
+from paramserver.wire.child_process import JOB_VARIABLE, NAME_VARIABLE, SHARDS_VARIABLE
 from paramserver.wire.job.schema import ScriptSection
+from paramserver.wire.transport.address import SERVER_VARIABLE
 from paramserver.worker.supervision.context import WorkerContext
 
 _STARTUP_FOLDER = str(Path(__file__).with_name("startup"))
@@ -26,10 +28,10 @@ def script_environment(
     if processes == 1:
         # A launcher such as torchrun starts one such worker for each GPU.
         number = local_rank()
-    variables = {"PARAMSERVER_SERVER": context.options.server, "PARAMSERVER_JOB": job_id, "PARAMSERVER_PROCESS": name}
+    variables = {SERVER_VARIABLE: context.options.server, JOB_VARIABLE: job_id, NAME_VARIABLE: name}
     variables |= {LOCAL_RANK_VARIABLE: str(number), **dict.fromkeys(ONE_THREAD, str(script.threads))}
     variables |= context.environment
-    variables["PARAMSERVER_SHARDS"] = str(script.shards)
+    variables[SHARDS_VARIABLE] = str(script.shards)
     variables["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP_FOLDER, os.environ.get("PYTHONPATH")]))
     if gpus := gpus_of(number, processes):
         variables["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)

@@ -16,10 +16,11 @@ from typing import Any
 from paramserver.system.processes import start_module
 from paramserver.system.supervisor import Supervisor
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.child_process import RESTART_EXIT_STATUS
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.logs import is_routine_line
 from paramserver.worker.supervision.context import WorkerContext
-from paramserver.worker.supervision.pipes import RESTART_EXIT_STATUS, STDERR, STDOUT, PipedProcess
+from paramserver.worker.supervision.pipes import STDERR, STDOUT, PipedProcess
 
 #: A process that has not ended this long after its job, or after SIGTERM, is killed.
 SHUTDOWN_GRACE_S = 2.0

@@ -18,9 +18,6 @@ STDOUT = pb.Output.STREAM_STDOUT
 STDERR = pb.Output.STREAM_STDERR
 NOTICE = pb.Output.STREAM_NOTICE
 
-#: The exit status with which a process asks to be replaced at once. It is EX_TEMPFAIL of sysexits.h.
-RESTART_EXIT_STATUS = 75
-
 #: A read of this size empties a pipe. The size also limits the length of a line.
 _READ_BYTES = 1 << 20
 

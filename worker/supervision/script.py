@@ -18,6 +18,7 @@ from paramserver.system.cores import script_processes, visible_gpus
 from paramserver.system.processes import start_command
 from paramserver.system.supervisor import Supervisor
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.child_process import RESTART_EXIT_STATUS
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import NOTICE_PREFIX
@@ -34,7 +35,7 @@ from paramserver.worker.project import (
 from paramserver.worker.supervision.context import WorkerContext, in_background
 from paramserver.worker.supervision.environment import script_environment
 from paramserver.worker.supervision.own_copy import why_refused
-from paramserver.worker.supervision.pipes import NOTICE, RESTART_EXIT_STATUS, STDERR, STDOUT, PipedProcess
+from paramserver.worker.supervision.pipes import NOTICE, STDERR, STDOUT, PipedProcess
 
 #: Time for a process to save its state after SIGTERM.
 SHUTDOWN_GRACE_S = 10.0

@@ -26,6 +26,7 @@ from paramserver.torch.loop.run import Run
 from paramserver.torch.loop.state import identity
 from paramserver.torch.loop.state.objects import Objects
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.child_process import SHARDS_VARIABLE
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.identity import SHARDS_KEY
 from paramserver.wire.logs import warn_once
@@ -112,7 +113,7 @@ def join(
         if isinstance(argument, torch.amp.GradScaler):
             # Initialise the scaler now. Lazy initialisation would look like a state change inside the first part.
             argument.scale(torch.zeros((), device=tracked.device))
-    settings = pb.Loop(shards=int(os.environ.get(process.SHARDS_VARIABLE, "0")) or shards)
+    settings = pb.Loop(shards=int(os.environ.get(SHARDS_VARIABLE, "0")) or shards)
     uses_bfloat16 = wire or all(p.dtype == torch.bfloat16 for p in tracked.exchanged)
     if local:
         settings.codec = local.codec

@@ -17,6 +17,7 @@ from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.replica import find_server, replicas, script_service
 from paramserver.torch.loop.state.state_file import loads
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.child_process import NAME_VARIABLE
 from paramserver.wire.errors import NotReady, RequestError, Unreachable
 from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
 
@@ -86,7 +87,7 @@ def broadcast_outside_loops(value: Any, loop: Loop) -> Any:
 def _block(name: str, value: bytes) -> Iterator[bytes]:
     """Wait for this process's turn, and yield the value of the first process; see `server.script.blocks`."""
     _block_visits[len(replicas), name] += 1
-    caller = pb.Caller(job_id=process.JOB_ID, process=os.environ[process.NAME_VARIABLE], loop=len(replicas))
+    caller = pb.Caller(job_id=process.JOB_ID, process=os.environ[NAME_VARIABLE], loop=len(replicas))
     request = pb.RunBlockRequest(caller=caller, block=f"{len(replicas)} {name} {_block_visits[len(replicas), name]}")
     if (shared := _poll_server(request)) or value:
         broadcasts[request.block] = shared or value

@@ -18,20 +18,11 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from paramserver.system.processes import kill, replace_process
+from paramserver.wire.child_process import JOB_VARIABLE, RESTART_EXIT_STATUS
 from paramserver.wire.logs import NOTICE_PREFIX
-
-#: The variables with which a worker starts a script, besides `address.SERVER_VARIABLE`.
-JOB_VARIABLE = "PARAMSERVER_JOB"
-NAME_VARIABLE = "PARAMSERVER_PROCESS"
-
-#: The option `--shards`; 0 if it was not given.
-SHARDS_VARIABLE = "PARAMSERVER_SHARDS"
 
 #: What this process has learnt about each of its loops before it started again, as JSON; see `start_again`.
 _LEARNT_VARIABLE = "PARAMSERVER_LEARNT"
-
-#: The exit status that asks the worker for a new start.
-RESTART = 75
 
 #: If a worker has started this process, this is the module from `worker.supervision.startup`.
 _startup = sys.modules.get("sitecustomize")
@@ -92,7 +83,7 @@ def _replace(command: list[str]) -> NoReturn:
 
 def end() -> NoReturn:
     """End at once, and let the worker start a new process. The script's own clean-up might save a stale model."""
-    _exit(RESTART)
+    _exit(RESTART_EXIT_STATUS)
 
 
 def fail(error: BaseException) -> None:

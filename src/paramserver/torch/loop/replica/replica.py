@@ -22,6 +22,7 @@ from paramserver.torch.loop.replica.self_submitted_job import SelfSubmittedJob
 from paramserver.torch.loop.replica.session import ReplicaSession
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ScriptServiceStub
+from paramserver.wire.child_process import NAME_VARIABLE
 from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError, Unreachable, from_rpc_error
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import enum_name
@@ -75,7 +76,7 @@ def find_server(argument: Server | None) -> Server:
 @cache
 def _identity() -> WorkerIdentity:
     """Return the name that the worker has given this process. It stays the same in all loops."""
-    return WorkerIdentity(os.environ[process.NAME_VARIABLE])
+    return WorkerIdentity(os.environ[NAME_VARIABLE])
 
 
 @contextmanager

@@ -1,0 +1,11 @@
+"""What a worker and the processes that it starts tell each other, through variables and the exit status."""
+
+#: The variables with which a worker starts a script, besides `address.SERVER_VARIABLE`.
+JOB_VARIABLE = "PARAMSERVER_JOB"
+NAME_VARIABLE = "PARAMSERVER_PROCESS"
+
+#: The option `--shards`; 0 if it was not given.
+SHARDS_VARIABLE = "PARAMSERVER_SHARDS"
+
+#: The exit status with which a process asks to be replaced at once. It is EX_TEMPFAIL of sysexits.h.
+RESTART_EXIT_STATUS = 75
