@@ -7,11 +7,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch
-from torch.nn import functional
 
-import paramserver as ps
-from paramserver.torch import Model, load
+torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
+
+from torch.nn import functional  # noqa: E402
+
+import paramserver as ps  # noqa: E402
+from paramserver.torch import Model, load  # noqa: E402
 
 
 class Net(torch.nn.Module):
