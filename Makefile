@@ -2,21 +2,27 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-PIP := $(BIN)/python -m pip install --quiet
+
+# Warnings are errors in the tests, so any new release of a library could fail them. constraints.txt fixes the versions.
+INSTALL := $(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt
+INSTALL_PACKAGE := $(INSTALL) --build-constraint constraints.txt --editable
 
 # Further dependency groups of pyproject.toml for .venv, as in `make test WITH=pytorch`.
 WITH ?=
-READY := $(VENV)/.ready $(WITH:%=$(VENV)/.with-%)
+# The prerequisites of a target that needs all extras and some dependency groups: $(call with,test lint).
+with = $(VENV)/.extras $(addprefix $(VENV)/.with-,$(1) $(WITH))
 
 # Slow tests are clustered, so the process that finishes first takes over tests from the other.
 PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
+# The markers of tests that have a target of their own.
+SEPARATE := compose or kubernetes or windows or gpu
 
 # Empty counts as not set. Without bytecode, each of the hundreds of processes that tests start would compile the
 # package again.
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check docs chaos test-all simulate wheel oldest browser compose kubernetes windows gpu bench large-data large-model proto formats clean
+.PHONY: help setup demo test check docs chaos test-rest test-all simulate wheel constraints oldest browser compose kubernetes windows gpu bench large-data large-model proto formats clean
 
 # Targets marked with ### are those that a newcomer needs first.
 help:
@@ -25,59 +31,77 @@ help:
 	@printf '\nFurther checks and tools:\n'
 	@awk -F':.* ## ' '/^[a-z-]+:.* ## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-setup: $(READY) ### create .venv with everything that demo and tests need
+setup: $(call with,test) ### create .venv with all extras of the package and the libraries of the tests
 
-# An existing .venv keeps its interpreter. Compiling all packages, most of which are never imported, would double the time.
-$(VENV)/.ready: pyproject.toml hatch_build.py
-	@echo "Installing paramserver and its libraries into $(VENV), which takes some minutes the first time."
+# This is enough for the demo and the README's examples, whose digits come from scikit-learn. An existing .venv keeps
+# its interpreter. Compiling all packages, most of which are never imported, would double the time.
+$(VENV)/.ready: pyproject.toml constraints.txt hatch_build.py
+	@echo "Installing paramserver and its libraries into $(VENV)."
+	@[ -x $(BIN)/pip ] || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
+	    || { echo "$(PYTHON) is not Python 3.11 or newer: name another, as in 'make demo PYTHON=python3.13'" >&2; exit 1; }
 	[ -x $(BIN)/pip ] || $(PYTHON) -m venv --clear $(VENV)
-	$(PIP) --upgrade 'pip>=25.1'
-	$(PIP) --no-compile --editable '.[all]' --group dev
+	$(INSTALL) pip
+	$(INSTALL_PACKAGE) '.[sklearn]'
 	touch $@
 
-$(VENV)/.with-%: $(VENV)/.ready
-	$(PIP) --no-compile --group $*
+$(VENV)/.extras: $(VENV)/.ready
+	$(INSTALL_PACKAGE) '.[all]'
 	touch $@
 
-demo: $(READY) ### show what a parameter server does: 1 server and 4 workers as processes (under a minute)
+$(VENV)/.with-%: $(VENV)/.extras
+	$(INSTALL) --group $*
+	touch $@
+
+demo: $(VENV)/.ready ### show what a parameter server does: 1 server and 4 workers as processes (under a minute)
 	$(BIN)/paramserver demo
 
-test: $(READY) ### run the main tests (five minutes on two cores); WITH=pytorch adds those of PyTorch
+test: $(call with,test) ### run the main tests (four minutes on two cores); WITH=pytorch adds those of PyTorch
 	$(PYTEST)
 
 PROTOCOL = $(shell sed -n 's/^PROTOCOL = //p' src/paramserver/wire/versions.py)
-check: $(READY) ### lint, types, and the .proto against its stubs and its baseline
+check: $(call with,lint) ### lint, types, and the .proto against its baseline
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/buf lint protos
 	$(BIN)/buf breaking protos --against tests/formats/fixtures/protocol-$(PROTOCOL) \
 	    || { echo "undo the change, or raise PROTOCOL and run 'make formats'; see CONTRIBUTING.md" >&2; exit 1; }
 	$(BIN)/mypy
-	$(BIN)/python -m pytest --quiet tests/wire/test_stubs.py
 
-docs: $(VENV)/.with-docs ### build the guides and the reference of the Python API as a site: build/site/index.html
+docs: $(call with,docs) ### build the guides and the reference of the Python API as a site: build/site/index.html
 	rm -rf build/site
 	$(BIN)/python -m docs.site.pages build/pages
 	$(BIN)/python -m sphinx --quiet --jobs auto --fail-on-warning --conf-dir docs/site build/pages build/site
 	@echo "Open build/site/index.html in a browser."
 
 JOB ?= examples/chaos.toml
-chaos: $(READY) ### train JOB (a job file or a script) twice, once with 50 kill -9, and compare the bits
+chaos: $(call with,test) ### train JOB (a job file or a script) twice, once with 50 kill -9, and compare the bits
 	$(BIN)/python -m tests.chaos $(JOB) --kills 50
 
-test-all: $(VENV)/.with-frameworks ## all tests that need no Docker, Kubernetes, Wine or GPU, and 1,000 simulated runs (an hour)
-	$(PYTEST) -ra -m 'not (compose or kubernetes or windows or gpu)'
+test-rest: $(call with,test lint notebooks pytorch) ## after `make test`: the tests that it skipped, and those marked ci
+	$(PYTEST) -ra --durations=25 -m 'not (long or $(SEPARATE))' --skip-passed
+
+test-all: $(call with,test lint notebooks browser frameworks) ## all tests that need no Docker, Kubernetes, Wine or GPU, and 1,000 simulated runs (45 minutes)
+	$(PYTEST) -ra --durations=50 -m 'not ($(SEPARATE))' --hypothesis-profile=random
 	$(BIN)/python -m tests.simulation --seeds 1000
 
 SEEDS ?= 10000
 FIRST ?= 0
-simulate: $(READY) ## simulate training under faults: SEEDS=10000 from FIRST=0, or SEED=7 with its trace
+simulate: $(call with,test) ## simulate training under faults: SEEDS=10000 from FIRST=0, or SEED=7 with its trace
 	@$(BIN)/python -m tests.simulation $(if $(SEED),--seed $(SEED),--seeds $(SEEDS) --first $(FIRST))
 
-wheel: $(READY) ## build the source archive and its wheel in dist/, and train with the wheel in a new environment
+wheel: $(call with,wheel) ## build the source archive and its wheel in dist/, and train with the wheel in a new environment
 	rm -rf dist
 	$(BIN)/python -m build --quiet
 	$(BIN)/python -m tests.package dist/*.whl
+
+# pip can choose versions only for the Python and the system that it runs on. uv chooses them for all at once.
+GROUPS = $(shell $(PYTHON) -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["dependency-groups"])')
+constraints: ## renew constraints.txt with the newest libraries that pyproject.toml allows
+	$(PYTHON) -m venv --clear .venv-uv
+	.venv-uv/bin/python -m pip install --quiet uv
+	.venv-uv/bin/uv pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate \
+	    --custom-compile-command 'make constraints' --output-file constraints.txt \
+	    pyproject.toml --all-extras $(addprefix --group ,$(GROUPS))
 
 # uv can choose the oldest versions, and pip cannot. Old libraries cause deprecation warnings in newer ones.
 oldest: ## the main tests with the oldest libraries that pyproject.toml allows
@@ -86,43 +110,43 @@ oldest: ## the main tests with the oldest libraries that pyproject.toml allows
 	set -e; export VIRTUAL_ENV=$$PWD/.venv-oldest; uv=.venv-oldest/bin/uv; \
 	    $$uv pip install --quiet --resolution lowest-direct --editable '.[all]'; \
 	    $$uv pip freeze --exclude-editable > .venv-oldest/oldest.txt; \
-	    $$uv pip install --quiet --constraint .venv-oldest/oldest.txt --group dev
+	    $$uv pip install --quiet --constraint .venv-oldest/oldest.txt --group test
 	.venv-oldest/bin/python -m pytest -n 2 --dist worksteal -W ignore::DeprecationWarning
 
-browser: $(READY) ## test the dashboard in Chromium, and save pictures of it in build/browser (some minutes)
+browser: $(call with,test browser) ## test the dashboard in Chromium, and save pictures of it in build/browser (some minutes)
 	@$(BIN)/python -c 'from benchmarks.browser import find_chromium; exit(not find_chromium())' \
 	    || { echo "make browser needs Chromium or Chrome; on Debian: apt-get install chromium" >&2; exit 1; }
 	rm -rf build/browser
 	PICTURES=$$PWD/build/browser $(BIN)/python -m pytest -m long tests/browser
 	@echo "Look at the pictures in build/browser."
 
-compose: $(VENV)/.with-pytorch ## interrupt and continue jobs in Docker Compose; needs a Docker engine (some minutes)
+compose: $(call with,test pytorch) ## interrupt and continue jobs in Docker Compose; needs a Docker engine (some minutes)
 	$(BIN)/python -m pytest -m compose tests/containers
 
 # The tests work in namespaces of their own, in the cluster that kubectl uses.
-kubernetes: $(READY) ## test examples/kubernetes, also with evictions; needs a cluster that can pull IMAGE (ten minutes)
+kubernetes: $(call with,test) ## test examples/kubernetes, also with evictions; needs a cluster that can pull IMAGE (ten minutes)
 	$(if $(IMAGE),,$(error name an image of this repository that the cluster can pull: make kubernetes IMAGE=NAME:TAG))
 	IMAGE=$(IMAGE) $(BIN)/python -m pytest -m kubernetes tests/containers
 
-windows: .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, see docs/machines.md (some minutes)
+windows: $(call with,test) .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, see docs/machines.md (some minutes)
 	$(BIN)/python -m pytest -m windows tests/platforms
 
-.venv-windows/.ready: pyproject.toml tests/platforms/set_up_wine.sh | $(READY)
+.venv-windows/.ready: pyproject.toml tests/platforms/set_up_wine.sh | $(VENV)/.ready
 	PYTHON=$(BIN)/python tests/platforms/set_up_wine.sh .venv-windows
 	touch $@
 
-gpu: $(VENV)/.with-pytorch ## train scripts on NVIDIA GPUs: a device for each process, and the same bits after a kill
+gpu: $(call with,test pytorch) ## train scripts on NVIDIA GPUs: a device for each process, and the same bits after a kill
 	@$(BIN)/python -c 'import torch; exit(not torch.cuda.is_available())' \
 	    || { echo "make gpu needs an NVIDIA GPU, and PyTorch sees none here. No test has run." >&2; exit 1; }
 	$(BIN)/python -m pytest -ra -m gpu tests/torch
 
-bench: $(VENV)/.with-peers ## time the rounds and update the docs; NAME=network, memory, clicks or durability measures that instead
+bench: $(call with,peers) ## time the rounds and update the docs; NAME=network, memory, clicks or durability measures that instead
 	$(BIN)/python -m benchmarks$(NAME:%=.%) --write
 
-large-data: $(READY) ## train on 4 GB from S3 in containers of 750 MB, and kill one; needs Docker and SeaweedFS; see OPTIONS=--help
+large-data: $(call with) ## train on 4 GB from S3 in containers of 750 MB, and kill one; needs Docker and SeaweedFS; see OPTIONS=--help
 	$(BIN)/python -m benchmarks.large_data.containers $(OPTIONS)
 
-large-model: $(READY) ## train a table of 2 GB on servers of 1.5 GB, kill one, and add one; needs Docker; see OPTIONS=--help
+large-model: $(call with) ## train a table of 2 GB on servers of 1.5 GB, kill one, and add one; needs Docker; see OPTIONS=--help
 	$(BIN)/python -m benchmarks.large_data.model_containers $(OPTIONS)
 
 # The oldest supported protobuf generates the stubs, so that old and new runtimes both accept them.
@@ -134,8 +158,8 @@ proto: ## generate the stubs from the .proto; needs Python 3.11 to 3.13
 	.venv-proto/bin/python -m grpc_tools.protoc -Iprotos --python_out=src --pyi_out=src --grpc_python_out=src \
 	    protos/paramserver/v1/*.proto
 
-formats: $(VENV)/.with-pytorch ## renew the protocol's baseline, and write the fixtures of a raised format; FORCE=1 replaces all
+formats: $(call with,test lint pytorch) ## renew the protocol's baseline, and write the fixtures of a raised format; FORCE=1 replaces all
 	$(BIN)/python -m tests.formats $(if $(FORCE),--force)
 
 clean: ## remove what the other targets made, except the results in runs/
-	rm -rf $(VENV) .venv-oldest .venv-proto .venv-windows dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) .venv-oldest .venv-uv .venv-proto .venv-windows dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis

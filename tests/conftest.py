@@ -29,13 +29,14 @@ FORKS = sys.platform == "linux"
 if FORKS:
     from tests.support.processes import forked
 
-pytest_plugins = ["tests.support.server.scripted_control"]
+pytest_plugins = ["tests.support.server.scripted_control", "tests.support.passed_tests"]
 
-# Properties have no deadline, so a busy machine cannot fail them; pytest limits the total time. CI uses the same
-# examples in every run of a commit. Elsewhere, each run draws new ones.
-settings.register_profile(
-    "steady", deadline=None, derandomize="CI" in os.environ, suppress_health_check=[HealthCheck.too_slow]
-)
+# Properties have no deadline, so a busy machine cannot fail them; pytest limits the total time. Every run of a commit
+# uses the same examples, except for `make test-all`, which draws new ones.
+for name, derandomize in ("steady", True), ("random", False):
+    settings.register_profile(
+        name, deadline=None, derandomize=derandomize, suppress_health_check=[HealthCheck.too_slow]
+    )
 settings.load_profile("steady")
 
 # Tests neither use nor make the key of the user who runs them.
@@ -57,11 +58,9 @@ if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_I
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Apply the markers `ci` and `exhaustive`, which pyproject.toml describes."""
+    """Apply the marker `exhaustive`, which pyproject.toml describes."""
     seen = set()
     for item in items:
-        if item.get_closest_marker("ci") and "CI" not in os.environ:
-            item.add_marker(pytest.mark.long)
         if item.get_closest_marker("exhaustive") and not item.get_closest_marker("long"):
             if (test := item.nodeid.partition("[")[0]) in seen:
                 item.add_marker(pytest.mark.long)

@@ -33,8 +33,6 @@ jobs:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
     timeout-minutes: 120
-    env:
-      PYTEST_ADDOPTS: --durations=25
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
@@ -46,6 +44,27 @@ jobs:
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: make test-all
       - run: make compose
+
+  # The other jobs use the versions in constraints.txt. This one shows whether a new release breaks the package.
+  newest:
+    name: newest libraries on Python ${{ matrix.python }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make constraints
+      - run: git diff constraints.txt
+      - run: make demo
+      - run: make test
+      - run: make test-rest
 
   portable:
     name: portable tests on ${{ matrix.system }}
@@ -60,7 +79,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: python -m pip install --upgrade "pip>=25.1"
-      - run: python -m pip install --editable ".[all]" --group dev
+      - run: python -m pip install --constraint constraints.txt pip
+      - run: python -m pip install --constraint constraints.txt --editable ".[all]" --group test
       - run: python -m pytest -n 2 "@tests/portable.txt"
       - run: paramserver demo

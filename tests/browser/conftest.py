@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+
+pytest.importorskip("playwright", reason="needs Playwright: make browser")
+
 from playwright.sync_api import Browser, Page
 
 from benchmarks.browser import chromium, find_chromium

@@ -9,6 +9,8 @@ from pathlib import Path
 
 from tests.support.protocol import FILES, PROTOS
 
+BUF = Path(sys.executable).with_name("buf")
+
 
 def current_files() -> dict[str, str]:
     """Return the files of a baseline of the present protocol, by their names."""
@@ -22,6 +24,6 @@ def current_files() -> dict[str, str]:
 
 def breaking_changes(baseline: Path) -> str:
     """Return what `buf breaking` objects to; empty if the protocol is compatible with the baseline."""
-    command = [str(Path(sys.executable).with_name("buf")), "breaking", "protos", "--against", str(baseline)]
+    command = [str(BUF), "breaking", "protos", "--against", str(baseline)]
     done = subprocess.run(command, cwd=PROTOS.parent, capture_output=True, text=True, check=False)
     return done.stdout + done.stderr if done.returncode else ""

@@ -84,6 +84,7 @@ def test_the_baseline_has_every_addition_to_the_protocol() -> None:
     assert stored == baseline.current_files(), "the protocol has changed: run `make formats`"
 
 
+@pytest.mark.skipif(not baseline.BUF.exists(), reason="needs buf: make check")
 def test_another_type_of_a_field_is_a_breaking_change(tmp_path: Path) -> None:
     assert baseline.breaking_changes(PROTOCOL_BASELINE) == ""
     earlier = shutil.copytree(PROTOCOL_BASELINE, tmp_path / "earlier")

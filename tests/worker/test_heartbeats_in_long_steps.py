@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from tests.support.processes.cluster import Cluster
@@ -14,43 +12,37 @@ import numpy as np
 
 class Model:
     steps = 0
+    has_slept = False
 
     def init(self, rng, batch):
         return {"w": np.zeros(2)}
 
     def loss_and_grad(self, params, batch):
         self.steps += 1
-        if self.steps == 50:
-            open("thread", "w").write(threading.current_thread().name)
+        # On a busy machine, a step may take so long that the next one is computed in another thread.
+        if self.steps >= 50 and not self.has_slept and threading.current_thread() is threading.main_thread():
+            self.has_slept = True
+            open("slept", "w").close()
             time.sleep(3)
         return 1.0, {"w": np.ones(2, np.float32)}
 """
 
 
 @pytest.mark.long
-def test_a_long_step_after_short_ones_keeps_its_lease(tmp_path: Path) -> None:
-    # On a busy machine, the step before may take so long that this one is computed in a thread.
-    assert any(train(tmp_path / str(attempt)) == "MainThread" for attempt in range(5))
-
-
-def train(folder: Path) -> str:
-    """Train, and return the thread that computed the long step."""
-    folder.mkdir()
-    (folder / "model.py").write_text(MODEL)
-    cluster = Cluster(folder)
+def test_a_long_step_after_short_ones_keeps_its_lease(cluster: Cluster) -> None:
+    (cluster.folder / "model.py").write_text(MODEL)
     control = cluster.server()
     cluster.workers(control, "w")
     job = {
         "task": {"use": "model.py:Model"},
         "data": {"source": "builtin:linear", "shards": 1},
-        "train": {"steps": 60},
+        "train": {"steps": 500},
         # The server drops a worker that is silent for two seconds.
         "server": {"lease_s": 2.0},
     }
     control.submit(job)
     *_, status = control.watch()
     assert status.state == "done", status.reason
+    assert (cluster.folder / "slept").exists(), "no step was computed in the event loop"
     assert not status.rejected
     assert [(shard.worker, shard.term) for shard in status.shards] == [("w", 1)]
-    cluster.end()
-    return (folder / "thread").read_text()

@@ -1,0 +1,28 @@
+"""A pytest plugin with the option `--skip-passed`, with which `.ci/run` runs no test twice.
+
+Markers cannot say which tests `make test` has run, because a test may skip itself at any point if a library is missing.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+_CACHE_KEY = "paramserver/passed"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--skip-passed", action="store_true", help="leave out what passed in the last run without this option")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("--skip-passed"):
+        passed = set(config.cache.get(_CACHE_KEY, []))
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in passed])
+        items[:] = [item for item in items if item.nodeid not in passed]
+
+
+def pytest_terminal_summary(config: pytest.Config, terminalreporter: pytest.TerminalReporter) -> None:
+    # Only the main process has seen all results.
+    if hasattr(config, "workerinput") or not hasattr(config, "cache") or config.getoption("--skip-passed"):
+        return
+    config.cache.set(_CACHE_KEY, sorted(report.nodeid for report in terminalreporter.stats.get("passed", [])))
