@@ -1,12 +1,14 @@
 """Training on machines with unequal numbers of processes: the bits of one process, and few bytes on each link.
 
-The first test has a few cases of each kind. The others cover every setup, and run only with `make test-all`.
+Every setup meets every kind of kill. The codecs rotate, because the conformance table crosses them with the faults.
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,7 +21,7 @@ from paramserver.wire.tensors.layout import theta_sha256
 from tests.support.networks import open_network
 from tests.support.workloads.compressors import METHODS
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 STEPS = 10
 
@@ -38,7 +40,11 @@ ONE_SERVER, SERVER_ON_EACH = Setup((1, 1, 2)), Setup((1, 2), 2)
 SETUPS = [ONE_SERVER, SERVER_ON_EACH, Setup((3,)), Setup((1, 3)), Setup((2, 1, 3), 3)]
 
 #: The codecs of gradients and of parameters.
-FULL, SMALLEST = ("full", "full"), ("int8", "bf16")
+FULL = ("full", "full")
+CODECS = [FULL, ("int8", "bf16"), ("bf16", "bf16")]
+
+#: What is killed on the last machine: a computing process, the worker that sends their sum, or the whole machine.
+VICTIMS = ["process", "worker", "machine"]
 
 
 class Running(NamedTuple):
@@ -73,9 +79,8 @@ class Running(NamedTuple):
             return theta_sha256(ps.train(alone, workers=0, run=False, progress=False).theta)
 
 
-@pytest.fixture(scope="module", params=SETUPS, ids=str)
-def running(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    setup, folder = request.param, tmp_path_factory.mktemp("machines")
+@contextmanager
+def deploy(setup: Setup, folder: Path) -> Iterator[Running]:
     (base := folder / "base").mkdir()
     for file in (Path(__file__).with_name("model.py"), METHODS / "top_k.py"):
         shutil.copy(file, base)
@@ -87,28 +92,50 @@ def running(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
             yield Running(setup, machines, deployment, base)
 
 
-def check_bits(running: Running, codecs: tuple[str, str]) -> None:
-    job = running.job(codecs)
+@pytest.fixture(scope="module", params=SETUPS, ids=str)
+def running(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+    with deploy(request.param, tmp_path_factory.mktemp("machines")) as started:
+        yield started
+
+
+def test_the_bits_are_those_of_one_process(running: Running) -> None:
+    # A user's compressor needs whole gradients, and so a single server.
+    job = running.job(("top_k.py:TopK", "full") if running.setup.servers == 1 else FULL)
     assert running.train(job) == running.in_process(job)
 
 
-def check_bytes(running: Running, models: int) -> None:
+#: With short steps, a worker loses its shards after 1.4 s of silence, which a busy host can cause. The repeated steps
+#: would add bytes. No setting extends this limit, so the servers get this module as their `sitecustomize`.
+LONG_LEASES = """
+import sys
+
+if "serve" in sys.orig_argv:
+    from paramserver.server.engine import deadlines
+
+    deadlines.SHORTEST_HEARTBEAT_S = 600.0
+"""
+
+
+@pytest.mark.parametrize(("setup", "models"), [(ONE_SERVER, 2), (SERVER_ON_EACH, 1)], ids=str)
+def test_each_machine_sends_one_sum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setup: Setup, models: int) -> None:
     """The busiest link carries `models` times the parameters in a step, though each process has four shards."""
+    (tmp_path / "sitecustomize.py").write_text(LONG_LEASES, encoding="utf-8")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     # Each worker measures its link with 1 MB before a job, so the model must be large enough to make that negligible.
     size, steps = 1_000_000, 20
-    job = running.job(FULL, 4 * sum(running.setup.processes), size, steps)
-
-    def busiest_link() -> float:
+    with deploy(setup, tmp_path) as running:
+        job = running.job(FULL, 4 * sum(setup.processes), size, steps)
+        job["server"]["lease_s"] = 600.0
         before = [machine.traffic() for machine in running.machines]
         running.train(job)
-        return max(max(each.traffic().since(then)) for each, then in zip(running.machines, before, strict=True))
+        busiest_link = max(max(each.traffic().since(then)) for each, then in zip(running.machines, before, strict=True))
+    # The first parameters and the result travel too.
+    assert steps <= busiest_link / (4 * size * models) <= 1.1 * steps + 2
 
-    # The first parameters and the result travel too. A busy host can make a worker lose its lease and repeat steps.
-    assert any(steps <= busiest_link() / (4 * size * models) <= 1.1 * steps + 2 for _ in range(3))
 
-
-def check_kill(running: Running, codecs: tuple[str, str], victim: str) -> None:
-    """The victim is on the last machine: a computing "process", the "worker" that sends their sum, or the "machine"."""
+@pytest.mark.parametrize("victim", VICTIMS)
+def test_a_kill_does_not_change_the_bits(running: Running, victim: str) -> None:
+    codecs = CODECS[(SETUPS.index(running.setup) + VICTIMS.index(victim)) % len(CODECS)]
     deployment, machine, job = running.deployment, running.machines[-1], running.job(codecs)
     trapped, killed = machine.home / "trapped", []
 
@@ -131,37 +158,6 @@ def check_kill(running: Running, codecs: tuple[str, str], victim: str) -> None:
     assert found == running.in_process(job)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("running", [ONE_SERVER, SERVER_ON_EACH], indirect=True, ids=str)
-def test_machines_keep_the_bits_and_send_one_sum(running: Running) -> None:
-    """One test, because starting the processes takes longer than all its jobs."""
-    check_bits(running, FULL)
-    check_bits(running, SMALLEST)
-    if running.setup == ONE_SERVER:
-        check_bytes(running, models=2)
-        check_kill(running, FULL, "process")
-        check_kill(running, SMALLEST, "worker")
-    else:
-        check_bytes(running, models=1)
-        check_kill(running, FULL, "machine")
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("codecs", [FULL, SMALLEST, ("top_k.py:TopK", "full")], ids="-".join)
-def test_the_bits_are_those_of_one_process(running: Running, codecs: tuple[str, str]) -> None:
-    if "TopK" in codecs[0] and running.setup.servers > 1:
-        pytest.skip("a user's compressor needs whole gradients")
-    check_bits(running, codecs)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("victim", ["process", "worker", "machine"])
-@pytest.mark.parametrize("codecs", [FULL, ("bf16", "bf16"), SMALLEST], ids="-".join)
-def test_a_kill_does_not_change_the_bits(running: Running, codecs: tuple[str, str], victim: str) -> None:
-    check_kill(running, codecs, victim)
-
-
-@pytest.mark.long
 @pytest.mark.parametrize("running", [ONE_SERVER, SERVER_ON_EACH], indirect=True, ids=str)
 def test_a_backup_from_another_machine_replaces_the_disks_of_all_servers(running: Running) -> None:
     deployment, last, job = running.deployment, running.machines[-1], running.job(FULL)
