@@ -80,8 +80,9 @@ chaos: $(call with,test) ### train JOB (a job file or a script) twice, once with
 test-rest: $(call with,test lint notebooks pytorch) ## after `make test`: the tests that it skipped, and those marked ci
 	$(PYTEST) -ra --durations=25 -m 'not (long or $(SEPARATE))' --skip-passed
 
+# Many long tests wait for a deadline, so a third process fills the gaps.
 test-all: $(call with,test lint notebooks browser frameworks) ## all tests that need no Docker, Kubernetes, Wine or GPU, and 1,000 simulated runs (45 minutes)
-	$(PYTEST) -ra --durations=50 -m 'not ($(SEPARATE))' --hypothesis-profile=random
+	$(PYTEST) -n 3 -ra --durations=50 -m 'not ($(SEPARATE))' --hypothesis-profile=random
 	$(BIN)/python -m tests.simulation --seeds 1000
 
 SEEDS ?= 10000

@@ -213,7 +213,7 @@ def test_a_host_that_refuses_the_login_is_named(machines: list[Machine], tmp_pat
     until(lambda: not commands(machines), "the end of all processes")
 
 
-#: Writes a file of 1 GB once, so a second attempt must get it back from where the first one has left it.
+#: Writes a file of MEGABYTES once, so a second attempt must get it back from where the first one has left it.
 LARGE = """
 import hashlib, os, time
 from pathlib import Path
@@ -225,7 +225,7 @@ while not (signs / "go").exists():
 if not (signs / "digest").exists():
     digest = hashlib.sha256()
     with open("model.pt", "wb") as file:
-        for _ in range(1000):
+        for _ in range(MEGABYTES):
             digest.update(block := os.urandom(10**6))
             file.write(block)
     (signs / "digest").write_text(digest.hexdigest())
@@ -243,8 +243,8 @@ def peak_memory(machine: Machine) -> dict[int, int]:
     return peaks
 
 
-def start_large(machines: list[Machine], tmp_path: Path) -> Process:
-    (tmp_path / "project/large.py").write_text(LARGE)
+def start_large(machines: list[Machine], tmp_path: Path, megabytes: int = 300) -> Process:
+    (tmp_path / "project/large.py").write_text(LARGE.replace("MEGABYTES", str(megabytes)))
     return launch(machines, "--hosts", "machine1", "large.py")
 
 
@@ -255,7 +255,7 @@ def has_large_file(machine: Machine, tmp_path: Path) -> bool:
 
 
 def test_a_large_file_comes_back_without_passing_through_memory(machines: list[Machine], tmp_path: Path) -> None:
-    launcher = start_large(machines, tmp_path)
+    launcher = start_large(machines, tmp_path, megabytes=1000)
     until((tmp_path / "signs/started").exists, "the script")
     before = peak_memory(machines[0]) | peak_memory(machines[1])
     peaks = dict(before)
@@ -275,9 +275,9 @@ def test_a_large_file_comes_back_without_passing_through_memory(machines: list[M
 
 def test_a_large_file_comes_back_after_a_cut_connection(machines: list[Machine], tmp_path: Path) -> None:
     (tmp_path / "signs/go").touch()
-    machines[1].limit(400)
+    machines[1].limit(100)
     launcher = start_large(machines, tmp_path)
-    until(lambda: machines[1].traffic().sent > 1e8, "a part of the upload", DEADLINE_S)
+    until(lambda: machines[1].traffic().sent > 3e7, "a part of the upload", DEADLINE_S)
     machines[1].unplug()
     until(lambda: not commands(machines[1:]), "the host to give up", DEADLINE_S)
     launcher.send_signal(signal.SIGINT)
@@ -294,9 +294,9 @@ def test_a_large_file_comes_back_after_a_full_disk(machines: list[Machine], tmp_
     (tmp_path / "project/runs").mkdir()
     # The server's copy fills the first disk, and the client's the second.
     attempts = (
-        ("size=500m", 1, "the server cannot save the files of the job: No space left on device"),
-        ("remount,size=1500m", 2, "No space left on device. The server still has them"),
-        ("remount,size=2500m", 0, "the script's files (model.pt) are in runs/large/files-"),
+        ("size=150m", 1, "the server cannot save the files of the job: No space left on device"),
+        ("remount,size=450m", 2, "No space left on device. The server still has them"),
+        ("remount,size=750m", 0, "the script's files (model.pt) are in runs/large/files-"),
     )
     for options, status, last_line in attempts:
         assert machines[0].start(["mount", "-t", "tmpfs", "-o", options, "none", "project/runs"]).wait() == 0

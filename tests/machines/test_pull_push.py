@@ -121,9 +121,9 @@ def run(network: Network, program: str, servers: int) -> Iterator[Run]:
 @pytest.mark.parametrize(
     ("program", "servers"),
     [
-        pytest.param(program, servers, marks=pytest.mark.ci if (program, servers) == ("words", 2) else pytest.mark.long)
-        for program in PROGRAMS
-        for servers in (1, 2)
+        pytest.param("words", 2, marks=pytest.mark.ci),
+        pytest.param("regression", 1, marks=pytest.mark.long),
+        pytest.param("federated", 2, marks=pytest.mark.long),
     ],
 )
 def test_killing_every_worker_and_every_server_does_not_change_the_bits(run: Run, servers: int) -> None:

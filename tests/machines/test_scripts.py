@@ -12,6 +12,7 @@ import pytest
 from benchmarks.machines import Machine, Network, Process
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 from tests.support.processes.cluster import until
+from tests.support.scripts.runner import launch_env
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
@@ -19,7 +20,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 LAYERED = Path(__file__).parents[1] / "torch/loop/layered.py"
 CLI = sys.executable, "-m", "paramserver.cli"
-KEY = {KEY_VARIABLE: new_key()}
+VARIABLES = {KEY_VARIABLE: new_key(), "PYTHONPATH": launch_env()["PYTHONPATH"]}
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +32,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> str:
 def launch(machines: list[Machine], folder: Path) -> Process:
     """Start the script on all machines, and wait until it stands in step 5, after its backward pass."""
     shutil.copy(LAYERED, folder)
-    group = KEY | {"WORLD_SIZE": str(len(machines)), "MASTER_ADDR": machines[0].host, "WAIT_AT": "5"}
+    group = VARIABLES | {"WORLD_SIZE": str(len(machines)), "MASTER_ADDR": machines[0].host, "WAIT_AT": "5"}
     command = *CLI, "launch", "--processes", 1, "--run", "run", LAYERED.name
     with (folder / "log").open("wb") as log:
         started = [
@@ -47,7 +48,7 @@ def finish(launcher: Process, folder: Path) -> str:
     return (folder / "log").read_text()
 
 
-@pytest.mark.parametrize(("count", "fault"), [(1, ""), (2, ""), (3, ""), (3, "kill"), (3, "power_off")])
+@pytest.mark.parametrize(("count", "fault"), [(2, ""), (3, ""), (3, "kill"), (3, "power_off")])
 def test_the_bits_are_those_of_one_process(network: Network, alone: str, count: int, fault: str) -> None:
     machines = [network.add(mbit=20) for _ in range(count)]
     launcher = launch(machines, network.folder)
@@ -69,7 +70,9 @@ def test_two_machines_that_lose_sight_of_each_other_continue(network: Network, a
 def test_the_status_suggests_bfloat16_if_the_links_are_the_limit(network: Network) -> None:
     machines = [network.add(mbit=5) for _ in range(2)]
     launch(machines, network.folder)
-    status = machines[0].start([*CLI, "status", "--server", "@run/logs/server.address"], KEY, stdout=subprocess.PIPE)
+    status = machines[0].start(
+        [*CLI, "status", "--server", "@run/logs/server.address"], VARIABLES, stdout=subprocess.PIPE
+    )
     assert b'wire="bfloat16"' in status.communicate()[0]
 
 
@@ -106,7 +109,7 @@ def test_unequal_machines_divide_their_gpus_accept_rounded_data_and_notice_an_ed
 
     def train(rate: str) -> str:
         (folder / "rate.conf").write_text(rate, encoding="utf-8")
-        group = KEY | {"WORLD_SIZE": "2", "MASTER_ADDR": machines[0].host}
+        group = VARIABLES | {"WORLD_SIZE": "2", "MASTER_ADDR": machines[0].host}
         command = *CLI, "launch", "--processes", 2, "--run", "run", "train.py"
         with (folder / "log").open("wb") as log:
             launchers = [

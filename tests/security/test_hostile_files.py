@@ -99,19 +99,17 @@ def test_a_snapshot_with_any_extreme_value_is_refused_or_works(
     assert min(outcomes["works"], outcomes["refused"]) > 100
 
 
-@pytest.mark.exhaustive
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("faults", [["parent"], [*HOSTILE]], ids=["one", "all"])
 def test_a_job_with_a_hostile_archive_fails_and_the_worker_takes_the_next_one(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], faults: list[str]
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
+    """tests/models/files/test_archive.py has all kinds of hostile archives."""
     control = cluster.server("127.0.0.1:0", "--state", "state")
     cluster.worker(control, "w", "--accept-code")
     key = KeyServiceStub(control.channel).AddKey(pb.AddKeyRequest(name="mallory", role="member")).key
     monkeypatch.setenv("PARAMSERVER_KEY", key)
     script, job_file = script_job("train.py"), job_in(cluster.folder / "project")
     with open_channel(control.address) as channel, Client(control.address) as client:
-        for number, (fault, job) in enumerate([(faults[0], job_file), *((each, script) for each in faults)]):
+        for number, (fault, job) in enumerate([("parent", job_file), ("absolute", script)]):
             data, job_id = HOSTILE[fault](), f"../../{number}"
             FileServiceStub(channel).WriteProject(archive_chunks(job_id, data))
             job_json = job.with_archive(hashlib.sha256(data).hexdigest(), b"").to_json()

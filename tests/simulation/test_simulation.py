@@ -18,23 +18,12 @@ from tests.simulation.mutations import (
     UNRELIABLE_SUMS,
 )
 from tests.simulation.scenario import SPEEDS
-from tests.simulation.seeds import run_all
 from tests.simulation.situations import SITUATIONS
 from tests.simulation.world import World
-
-#: `make simulate` runs more.
-SEEDS = 40
 
 #: These seeds cover several workers with crashes, a log with switches, an unreliable network, several servers,
 #: sums, sites, and a program.
 TRACED_SEEDS = (6, 46, 43, 26, 70, 1, 7, 152)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(600)
-def test_no_seed_violates_a_guarantee() -> None:
-    broken, _ = run_all(range(SEEDS), processes=os.cpu_count() or 1)
-    assert not broken, "\n".join(map(str, broken))
 
 
 #: Where each of the rarer situations is likely.

@@ -11,7 +11,9 @@ _CACHE_KEY = "paramserver/passed"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--skip-passed", action="store_true", help="leave out what passed in the last run without this option")
+    parser.addoption(
+        "--skip-passed", action="store_true", help="leave out what passed in the last run without this option"
+    )
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -23,6 +23,7 @@ from unittest.mock import patch
 
 from paramserver.system import parent_death
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE
+from paramserver.wire.transport.address import SERVER_VARIABLE
 from tests.support.processes import fork_server
 
 #: A process of a test, however it was started.
@@ -47,7 +48,8 @@ _MODULES = {
 _CLIENT = ("paramserver.cli.app", *_WORKER)
 
 #: Variables that no import reads. Any other difference in the environment needs another fork server.
-_READ_LATER = "PYTEST_CURRENT_TEST", "PARAMSERVER_LOCAL_RANK", KEY_VARIABLE, RUN_VARIABLE
+_READ_LATER = {"PYTEST_CURRENT_TEST", "PARAMSERVER_LOCAL_RANK", "XDG_CACHE_HOME"}
+_READ_LATER |= {KEY_VARIABLE, RUN_VARIABLE, SERVER_VARIABLE}
 _MAX_SERVERS = 16
 
 

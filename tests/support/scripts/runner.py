@@ -19,9 +19,8 @@ _CONTEXT = multiprocessing.get_context("forkserver")
 
 
 def launch_env() -> dict[str, str]:
-    """Return the environment for a launched script that imports other files of the tests."""
-    own = subprocess_env()
-    return own | {"PYTHONPATH": os.pathsep.join(filter(None, [own.get("PYTHONPATH"), str(Path(__file__).parents[3])]))}
+    """Return the environment for a launched script. It starts faster, and may import other files of the tests."""
+    return subprocess_env(str(Path(__file__).with_name("startup")), str(Path(__file__).parents[3]))
 
 
 def _run(script: str, folder: Path, log: Path, environment: dict[str, str]) -> None:

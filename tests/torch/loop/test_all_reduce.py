@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -91,7 +92,8 @@ def test_machines_that_cannot_be_called_still_compute(scripts: Scripts, closed: 
     assert computed(started, 7) == 4
 
 
-DEATHS = [pytest.param(victim, chunk, marks=pytest.mark.long) for victim in (0, 1, 3) for chunk in range(0, 25, 4)]
+#: The victim rotates with the chunk.
+DEATHS = [pytest.param(*each, marks=pytest.mark.long) for each in zip(cycle((0, 1, 3)), range(0, 25, 2))]
 
 
 @pytest.mark.parametrize(("victim", "chunk"), [(0, 18), (1, 5), *DEATHS])

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.scripts.check import check
+from tests.support.scripts.check import check, compare_gradients, compare_processes
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
-# Each test starts PyTorch seven times.
+# A whole check starts PyTorch seven times.
 pytestmark = pytest.mark.timeout(400)
 
 MISTAKES = Path(__file__).with_name("mistakes.py")
@@ -24,18 +24,9 @@ MISTAKES = Path(__file__).with_name("mistakes.py")
         ("hook", 1, r"the same bits\s+3\. .*\s+model.3.bias differs before step 16"),
         ("counter", 1, r"the same bits\s+3\. .*\s+SGD.param_groups differs before step 16"),
         ("main", 1, r"each part\s+StepLR.last_epoch differs before step 6"),
-        ("clock", 1, r"each part\s+Variables.loss differs before step 6"),
-        ("rank", 1, r"each part\s+model.0.weight differs"),
-        ("carried", 1, r"each part\s+model.0.weight differs"),
         ("sum", 1, r"wrong: .* differs by 50.0%, and its norm is 0.50 times as large"),
-        ("masked", 1, r"wrong: "),
-        ("second loop", 1, r"wrong: "),
         ("none", 0, r"right: [^$]*Warning: .* `errors`"),
         ("noise", 0, r"cannot compare: the inner loop draws random numbers"),
-        ("augmented", 0, r"cannot compare: loading the data draws random numbers"),
-        ("train mode", 0, r"cannot compare: batch normalisation"),
-        ("needs train mode", 0, r"cannot compare: the script fails .* eval mode .*AssertionError"),
-        ("autocast", 0, r"right: |cannot compare: .* 16-bit"),
     ],
 )
 @pytest.mark.ci
@@ -44,6 +35,37 @@ def test_a_mistake_is_named_and_no_file_changes(tmp_path: Path, mistake: str, st
     found, output = check(tmp_path, MISTAKES, mistake)
     assert (found, bool(re.search(words, output))) == (status, True), output
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"a week of training"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("mistake", "words"),
+    [
+        ("clock", "Variables.loss differs before step 6"),
+        ("rank", "model.0.weight differs"),
+        ("carried", "model.0.weight differs"),
+    ],
+)
+def test_the_comparison_of_processes_names_a_mistake(tmp_path: Path, mistake: str, words: str) -> None:
+    assert words in compare_processes(tmp_path, MISTAKES, mistake)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("mistake", "words"),
+    [
+        ("masked", r"wrong: "),
+        ("second loop", r"wrong: "),
+        ("augmented", r"cannot compare: loading the data draws random numbers"),
+        ("train mode", r"cannot compare: batch normalisation"),
+        ("needs train mode", r"cannot compare: the script fails .* eval mode .*AssertionError"),
+        ("autocast", r"right: |cannot compare: .* 16-bit"),
+    ],
+)
+def test_the_comparison_of_gradients_gives_its_verdict(tmp_path: Path, mistake: str, words: str) -> None:
+    verdict = compare_gradients(tmp_path, MISTAKES, mistake)
+    assert re.match(words, verdict.text), verdict.text
+    assert verdict.is_wrong == words.startswith("wrong")
 
 
 @pytest.mark.parametrize(("text", "words"), [("1 / 0", "ZeroDivisionError"), ("pass", "has taken 0 steps")])

@@ -16,9 +16,9 @@ from paramserver.cli.status_json import summary
 from paramserver.client.progress.view import View
 from paramserver.training.client import Client
 from paramserver.wire.errors import RequestError
-from tests.support.processes.cluster import Cluster, listens, subprocess_env, until
+from tests.support.processes.cluster import Cluster, listens, until
 from tests.support.scripts.held_steps import POINTS
-from tests.support.scripts.runner import Scripts
+from tests.support.scripts.runner import Scripts, launch_env
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
@@ -39,7 +39,7 @@ def is_first(pid: int) -> bool:
 @pytest.mark.ci
 def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path: Path, alone: str) -> None:
     command = [sys.executable, "-m", "paramserver.cli", "launch", "--processes", "2", "--listen", "127.0.0.1:0"]
-    environment = subprocess_env() | {"DISTURB": ",".join(f"wait update {step}" for step in (1, 11, 15, 18))}
+    environment = launch_env() | {"DISTURB": ",".join(f"wait update {step}" for step in (1, 11, 15, 18))}
     output, errors, server = tmp_path / "output", tmp_path / "errors", f"@{tmp_path}/runs/points/logs/server.address"
     with output.open("w") as stdout, errors.open("w") as stderr:
         launch = subprocess.Popen([*command, POINTS], cwd=tmp_path, env=environment, stdout=stdout, stderr=stderr)
@@ -87,7 +87,7 @@ def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path:
 def start(cluster: Cluster, name: str, *command: str | Path, **variables: str) -> subprocess.Popen[bytes]:
     """Start Python in the folder of a test. Its output goes to the file `name`."""
     with (cluster.folder / name).open("w") as output:
-        options: dict[str, Any] = {"cwd": cluster.folder, "env": subprocess_env() | variables, "stdout": output}
+        options: dict[str, Any] = {"cwd": cluster.folder, "env": launch_env() | variables, "stdout": output}
         cluster.processes.append(subprocess.Popen([sys.executable, *command], stderr=subprocess.STDOUT, **options))
     return cluster.processes[-1]
 

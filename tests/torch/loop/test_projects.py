@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.scripts.check import check
+from tests.support.scripts.check import check, compare_gradients
 from tests.support.scripts.held_steps import release_step, waiting_at
 from tests.support.scripts.runner import Scripts
 
@@ -20,6 +20,9 @@ FOLDER = Path(__file__).with_name("projects")
 #: Whether a step draws no random numbers and has no batch normalisation.
 PROJECTS = {"transformer": True, "lora": True, "mixup": False, "one_cycle": True, "gan": False, "early_stopping": True}
 PROJECTS |= {"language_model": False, "stream": True, "distillation": True, "reinforcement": False}
+
+#: The others get only the check's comparison of gradients. The test against the plain loop compares their bits.
+WHOLLY_CHECKED = "mixup", "gan", "early_stopping", "stream"
 
 
 @pytest.mark.parametrize("name", PROJECTS)
@@ -64,8 +67,15 @@ def test_a_project_trains_as_its_plain_loop_on_any_number_of_processes(
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("name", PROJECTS)
+@pytest.mark.parametrize("name", WHOLLY_CHECKED)
 def test_the_check_accepts_a_project(tmp_path: Path, name: str) -> None:
     status, output = check(tmp_path, FOLDER / f"{name}.py")
     assert (status, output.count("the same bits")) == (0, 2), output
     assert ("cannot compare:" if name in ("mixup", "gan") else "right:") in output, output
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("name", [name for name in PROJECTS if name not in WHOLLY_CHECKED])
+def test_the_check_accepts_the_gradient_of_a_project(tmp_path: Path, name: str) -> None:
+    assert compare_gradients(tmp_path, FOLDER / f"{name}.py").text.startswith("right:")

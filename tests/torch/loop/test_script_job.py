@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.cluster import Cluster, subprocess_env
+from tests.support.processes.cluster import Cluster
+from tests.support.scripts.runner import launch_env
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
@@ -37,7 +38,7 @@ class Project:
 
     def run(self, *command: str, status: int = 0, **variables: str) -> list[str]:
         """Return the results that the script has printed."""
-        environment = subprocess_env() | {"OMP_NUM_THREADS": "1"} | variables
+        environment = launch_env() | {"OMP_NUM_THREADS": "1"} | variables
         done = subprocess.run(
             [sys.executable, *command, "folds.py"], cwd=self.folder, env=environment, capture_output=True, timeout=280
         )
