@@ -101,6 +101,7 @@ def test_a_viewers_key_is_enough_until_it_is_revoked(cluster: Cluster) -> None:
         assert "revoked" in diagnose(poller.view)[0].evidence
 
 
+@pytest.mark.ci
 def test_a_failed_job_keeps_its_curve_without_a_state_directory(cluster: Cluster) -> None:
     control = cluster.server()
     cluster.workers(control, "a")

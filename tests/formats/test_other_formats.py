@@ -118,6 +118,7 @@ def test_a_rank_refuses_a_run_without_recording_its_failure_there(rank: int) -> 
         ("launch --processes 1 fails.py", "fails"),
     ],
 )
+@pytest.mark.ci
 def test_a_default_directory_of_another_version_is_skipped(command: str, name: str) -> None:
     old_run(None, Path("runs", name))
     Path("fails.py").write_text("import paramserver\nraise SystemExit(7)\n", encoding="utf-8")

@@ -21,6 +21,7 @@ sys.exit(f"refused: {refused}")
 
 
 @pytest.mark.skipif(not landlock.version(), reason="needs Landlock")
+@pytest.mark.ci
 def test_a_script_reads_everything_and_writes_only_to_copies(tmp_path: Path) -> None:
     project = tmp_path / "project"
     (project / "checkpoints").mkdir(parents=True)

@@ -65,6 +65,7 @@ def move_home(monkeypatch: pytest.MonkeyPatch, home: Path) -> None:
         monkeypatch.setenv(variable, str(home))
 
 
+@pytest.mark.ci
 def test_a_new_machine_gets_the_keys_the_queue_and_all_jobs(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     move_home(monkeypatch, cluster.folder / "old")
     servers, tables = Servers(cluster, 1, keep=True), slow_job(cluster, train__steps=10, server__snapshot_every_s=600)

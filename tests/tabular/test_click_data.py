@@ -50,6 +50,7 @@ def constant(training: pd.DataFrame, test: pd.DataFrame) -> float:
 
 
 @pytest.mark.parametrize("shards", [1, 8])
+@pytest.mark.ci
 def test_further_epochs_converge_to_the_penalised_minimum(shards: int) -> None:
     table = clicks(2000, 0, users=300)
     result = train(LINEAR, table, epochs=30, shards=shards)
@@ -66,12 +67,14 @@ def test_the_prior_variance_is_estimated_from_the_data(effect: float) -> None:
 
 
 @both_models
+@pytest.mark.ci
 def test_ids_without_an_effect_are_not_memorised_in_many_epochs(use: str) -> None:
     training, test = clicks(4000, 0, effect=0, users=600), clicks(20_000, 1, effect=0, users=600)
     assert loss(train(use, training, epochs=20), test) < constant(training, test) + 0.01
 
 
 @both_models
+@pytest.mark.ci
 def test_one_epoch_on_many_columns_does_not_depend_on_the_shards(use: str) -> None:
     spec = LogSpec(seed=5, rows=20_000, id_columns=24, count_columns=6, click_rate=0.2, signal=1.2, has_time=True)
     training, test = generate(spec)
@@ -123,6 +126,7 @@ def test_numbers_beside_ids_are_filled_and_scaled_as_by_pandas(tmp_path: Path) -
 
 
 @both_models
+@pytest.mark.ci
 def test_dates_constant_columns_and_long_tails_do_no_harm(use: str) -> None:
     training, test = clicks(5000, 0), clicks(5000, 1)
     expected = loss(train(use, training), test)
@@ -198,6 +202,7 @@ def test_rows_of_weight_zero_count_as_little_as_absent_rows() -> None:
 
 
 @both_models
+@pytest.mark.ci
 def test_balanced_classes_do_not_memorise_the_ids_of_rare_clicks(use: str) -> None:
     spec = LogSpec(seed=1, rows=20_000, id_columns=4, count_columns=0, click_rate=0.01, signal=1)
     training, test = generate(spec)

@@ -220,6 +220,7 @@ def test_a_site_that_is_gone_is_named_with_a_way_on_and_its_changed_rows_are_ref
     assert "some scores lack its rows" in notes
 
 
+@pytest.mark.ci
 def test_a_job_fails_with_the_name_of_a_site_whose_file_is_missing(cluster: Cluster) -> None:
     control = cluster.server()
     write_line(cluster.folder / "a", 1)
@@ -254,6 +255,7 @@ def test_a_worker_and_a_job_that_disagree_about_sites_say_what_to_change(cluster
         train(control, "linear_regression")
 
 
+@pytest.mark.ci
 def test_sites_that_write_the_same_in_different_ways_are_noticed(cluster: Cluster) -> None:
     control, table = cluster.server(), patients(0, 100, ["Graz", "Oslo"]).assign(dose=np.arange(100.0))
     other = table.assign(age=12 * table.age, city=table.city.str.lower(), ill=table.ill + 1, dose=np.nan)

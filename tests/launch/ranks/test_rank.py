@@ -9,6 +9,8 @@ import time
 from pathlib import Path
 from unittest.mock import Mock
 
+import pytest
+
 from paramserver.launch.ranks.rank import Rank, describe
 from paramserver.launch.ranks.rendezvous import serve
 
@@ -26,6 +28,7 @@ def test_a_rank_waits_for_the_report_that_it_has_begun(tmp_path: Path) -> None:
     assert reported.is_set()
 
 
+@pytest.mark.ci
 def test_the_port_for_ranks_closes_a_connection_without_a_key() -> None:
     with (
         serve(Mock(), "127.0.0.1:0", secrets.token_urlsafe(32)) as port,

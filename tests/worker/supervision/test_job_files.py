@@ -84,6 +84,7 @@ def test_the_error_of_a_model_reaches_the_owner_unless_the_worker_is_a_site(clus
         ("import time; time.sleep(1000)", "worker w hangs: it has computed for"),
     ],
 )
+@pytest.mark.ci
 def test_a_process_that_dies_or_hangs_is_restarted(cluster: Cluster, action: str, notice: str) -> None:
     control = cluster.server()
     cluster.worker(control, "w")
