@@ -3,7 +3,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-# Warnings are errors in the tests, so any new release of a library could fail them. constraints.txt fixes the versions.
+# Warnings are errors in the tests, so any new release of a library could break them. constraints.txt pins the versions.
 INSTALL := $(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt
 INSTALL_PACKAGE := $(INSTALL) --build-constraint constraints.txt --editable
 
@@ -33,12 +33,12 @@ help:
 
 setup: $(call with,test) ### create .venv with all extras of the package and the libraries of the tests
 
-# This is enough for the demo and the README's examples, whose digits come from scikit-learn. An existing .venv keeps
-# its interpreter. Compiling all packages, most of which are never imported, would double the time.
+# This is enough for the demo and the README's examples, which use scikit-learn's digits data set. An existing .venv
+# keeps its interpreter. Compiling all packages, most of which are never imported, would double the time.
 $(VENV)/.ready: pyproject.toml constraints.txt hatch_build.py
 	@echo "Installing paramserver and its libraries into $(VENV)."
 	@[ -x $(BIN)/pip ] || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-	    || { echo "$(PYTHON) is not Python 3.11 or newer: name another, as in 'make demo PYTHON=python3.13'" >&2; exit 1; }
+	    || { echo "$(PYTHON) is not Python 3.11 or newer: choose another interpreter, as in 'make demo PYTHON=python3.13'" >&2; exit 1; }
 	[ -x $(BIN)/pip ] || $(PYTHON) -m venv --clear $(VENV)
 	$(INSTALL) pip
 	$(INSTALL_PACKAGE) '.[sklearn]'
@@ -59,7 +59,7 @@ test: $(call with,test) ### run the main tests (four minutes on two cores); WITH
 	$(PYTEST)
 
 PROTOCOL = $(shell sed -n 's/^PROTOCOL = //p' src/paramserver/wire/versions.py)
-check: $(call with,lint) ### lint, types, and the .proto against its baseline
+check: $(call with,lint) ### lint, check types, and compare the .proto with its baseline
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/buf lint protos
@@ -77,10 +77,10 @@ JOB ?= examples/chaos.toml
 chaos: $(call with,test) ### train JOB (a job file or a script) twice, once with 50 kill -9, and compare the bits
 	$(BIN)/python -m tests.chaos $(JOB) --kills 50
 
-test-rest: $(call with,test lint notebooks pytorch) ## after `make test`: the tests that it skipped, and those marked ci
+test-rest: $(call with,test lint notebooks pytorch) ## directly after `make test`: run the tests that it skipped, and those marked ci
 	$(PYTEST) -ra --durations=25 -m 'not (long or $(SEPARATE))' --skip-passed
 
-# Many long tests wait for a deadline, so a third process fills the gaps.
+# Many long tests sit idle until a timeout, so a third process keeps the cores busy.
 test-all: $(call with,test lint notebooks browser frameworks) ## all tests that need no Docker, Kubernetes, Wine or GPU, and 1,000 simulated runs (45 minutes)
 	$(PYTEST) -n 3 -ra --durations=50 -m 'not ($(SEPARATE))' --hypothesis-profile=random
 	$(BIN)/python -m tests.simulation --seeds 1000
@@ -97,7 +97,7 @@ wheel: $(call with,wheel) ## build the source archive and its wheel in dist/, an
 
 # pip can choose versions only for the Python and the system that it runs on. uv chooses them for all at once.
 GROUPS = $(shell $(PYTHON) -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["dependency-groups"])')
-constraints: ## renew constraints.txt with the newest libraries that pyproject.toml allows
+constraints: ## update constraints.txt to the newest libraries that pyproject.toml allows
 	$(PYTHON) -m venv --clear .venv-uv
 	.venv-uv/bin/python -m pip install --quiet uv
 	.venv-uv/bin/uv pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate \
@@ -111,6 +111,7 @@ oldest: ## the main tests with the oldest libraries that pyproject.toml allows
 	set -e; export VIRTUAL_ENV=$$PWD/.venv-oldest; uv=.venv-oldest/bin/uv; \
 	    $$uv pip install --quiet --resolution lowest-direct --editable '.[all]'; \
 	    $$uv pip freeze --exclude-editable > .venv-oldest/oldest.txt; \
+	    grep -E '^(pytest|hypothesis)' constraints.txt >> .venv-oldest/oldest.txt; \
 	    $$uv pip install --quiet --constraint .venv-oldest/oldest.txt --group test
 	.venv-oldest/bin/python -m pytest -n 2 --dist worksteal -W ignore::DeprecationWarning
 

@@ -2,6 +2,7 @@
 
 One job runs the whole time. The dashboard and its page are started and stopped again and again, in the order without,
 with, with, without, so that a drift of the machine affects both alike. The time in which they start does not count.
+To open the page in a browser, this needs `make setup WITH=browser`.
 """
 
 from __future__ import annotations

@@ -15,7 +15,9 @@ ROOT = Path(__file__).parents[1]
 CONFIGURATION = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 PROJECT = CONFIGURATION["project"]
 PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
-OF_THE_PACKAGE = [*PROJECT["dependencies"], *chain(*PROJECT["optional-dependencies"].values())]
+PACKAGE_REQUIREMENTS = [*PROJECT["dependencies"], *chain(*PROJECT["optional-dependencies"].values())]
+GROUP_REQUIREMENTS = [entry for entry in chain(*CONFIGURATION["dependency-groups"].values()) if isinstance(entry, str)]
+BUILD_REQUIREMENTS = CONFIGURATION["build-system"]["requires"]
 LINES = [line for line in (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines() if line[0] != "#"]
 
 
@@ -29,8 +31,7 @@ def pinned_versions(python: str) -> dict[str, str]:
 @pytest.mark.parametrize("python", PYTHONS)
 def test_every_requirement_is_pinned_within_its_range(python: str) -> None:
     versions = pinned_versions(python)
-    of_groups = [entry for entry in chain(*CONFIGURATION["dependency-groups"].values()) if isinstance(entry, str)]
-    for requirement in map(Requirement, [*OF_THE_PACKAGE, *of_groups, *CONFIGURATION["build-system"]["requires"]]):
+    for requirement in map(Requirement, [*PACKAGE_REQUIREMENTS, *GROUP_REQUIREMENTS, *BUILD_REQUIREMENTS]):
         if requirement.name != PROJECT["name"]:
             version = versions.get(canonicalize_name(requirement.name))
             assert version, f"{requirement} is not in constraints.txt: run `make constraints`"
@@ -42,4 +43,4 @@ def test_the_constraints_name_no_index_and_no_local_build() -> None:
 
 
 def test_the_package_itself_pins_nothing() -> None:
-    assert [requirement for requirement in OF_THE_PACKAGE if "==" in requirement] == []
+    assert [requirement for requirement in PACKAGE_REQUIREMENTS if "==" in requirement] == []

@@ -80,6 +80,6 @@ jobs:
         with:
           python-version: "3.13"
       - run: python -m pip install --constraint constraints.txt pip
-      - run: python -m pip install --constraint constraints.txt --editable ".[all]" --group test
+      - run: python -m pip install --constraint constraints.txt --build-constraint constraints.txt --editable ".[all]" --group test
       - run: python -m pytest -n 2 "@tests/portable.txt"
       - run: paramserver demo

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 import pytest
 
-pytest.importorskip("playwright", reason="needs Playwright: make browser")
-
-from playwright.sync_api import Browser, Page
-
-from benchmarks.browser import chromium, find_chromium
 from tests.support.processes.cluster import DEADLINE_S
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Browser, Page
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
+    # This module needs Playwright, which `make test` does not install.
+    from benchmarks.browser import chromium, find_chromium
+
     if find_chromium() is None:
         pytest.skip("Chromium is not installed; on Debian: apt-get install chromium")
     with chromium() as found:

@@ -8,6 +8,9 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
+
+pytest.importorskip("playwright", reason="needs Playwright: make browser")
+
 from playwright.sync_api import Page, expect
 
 import paramserver as ps

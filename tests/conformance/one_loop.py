@@ -192,7 +192,7 @@ class OneLoop:
         with Client(self.servers[0].address) as client:
             # This thread cannot be cancelled, so it must not wait for longer than the test.
             client.absent_s = DEADLINE_S
-            # The job's folder is the repository, and the workers run in this process, which has its files.
+            # Do not upload the job's folder, which is the whole repository. The workers run in this process.
             client.sends_files = False
             submit(client)
             validations = tuple((v.step, v.version, v.scores) for update in client.watch() for v in update.validations)

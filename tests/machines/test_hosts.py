@@ -213,7 +213,7 @@ def test_a_host_that_refuses_the_login_is_named(machines: list[Machine], tmp_pat
     until(lambda: not commands(machines), "the end of all processes")
 
 
-#: Writes a file of MEGABYTES once, so a second attempt must get it back from where the first one has left it.
+#: Writes a large file only once, so a second attempt must get it back from where the first one has left it.
 LARGE = """
 import hashlib, os, time
 from pathlib import Path

@@ -1,6 +1,7 @@
 """Training on machines with unequal numbers of processes: the bits of one process, and few bytes on each link.
 
-Every setup meets every kind of kill. The codecs rotate, because the conformance table crosses them with the faults.
+Every setup is tested with every kind of kill. Each case uses one pair of codecs, because the conformance tests already
+combine the codecs with the faults.
 """
 
 from __future__ import annotations

@@ -102,7 +102,7 @@ def test_a_snapshot_with_any_extreme_value_is_refused_or_works(
 def test_a_job_with_a_hostile_archive_fails_and_the_worker_takes_the_next_one(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """tests/models/files/test_archive.py has all kinds of hostile archives."""
+    """tests/models/files/test_archive.py covers the other kinds of hostile archive."""
     control = cluster.server("127.0.0.1:0", "--state", "state")
     cluster.worker(control, "w", "--accept-code")
     key = KeyServiceStub(control.channel).AddKey(pb.AddKeyRequest(name="mallory", role="member")).key

@@ -1,4 +1,4 @@
-"""A pytest plugin with the option `--skip-passed`, with which `.ci/run` runs no test twice.
+"""A pytest plugin that adds `--skip-passed`, so that `.ci/run` runs no test twice.
 
 Markers cannot say which tests `make test` has run, because a test may skip itself at any point if a library is missing.
 """
@@ -11,9 +11,8 @@ _CACHE_KEY = "paramserver/passed"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--skip-passed", action="store_true", help="leave out what passed in the last run without this option"
-    )
+    text = "skip the tests that passed in the last run that did not use this option"
+    parser.addoption("--skip-passed", action="store_true", help=text)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -1,4 +1,4 @@
-"""Runs `paramserver check` on a script, or only one of its comparisons, which takes a third of the time."""
+"""Runs `paramserver check` on a script, or just one of its comparisons, to save time."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def check(folder: Path, *arguments: str | Path) -> tuple[int, str]:
 
 
 def compare_processes(folder: Path, *arguments: str | Path) -> str:
-    """Return what the check reports about one process for each part."""
+    """Return the report of the step "One process for each part"."""
     lines: list[str] = []
     with _trials(folder, *arguments) as (launch, root):
         expected = dict(launch(Trial(str(root / "one"), _STEPS, _SHARDS)))
@@ -39,7 +39,7 @@ def compare_processes(folder: Path, *arguments: str | Path) -> str:
 
 
 def compare_gradients(folder: Path, *arguments: str | Path) -> Verdict:
-    """Return the check's verdict on the whole batch as one part."""
+    """Return the verdict of the step "The whole batch as one part"."""
     with _trials(folder, *arguments) as (launch, root):
         return script._compare_gradients(launch, root, _SHARDS, _STEPS)
 

@@ -19,7 +19,7 @@ _CONTEXT = multiprocessing.get_context("forkserver")
 
 
 def launch_env() -> dict[str, str]:
-    """Return the environment for a launched script. It starts faster, and may import other files of the tests."""
+    """Return an environment in which a launched script starts faster, and can import modules of the tests."""
     return subprocess_env(str(Path(__file__).with_name("startup")), str(Path(__file__).parents[3]))
 
 

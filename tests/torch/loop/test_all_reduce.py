@@ -92,7 +92,7 @@ def test_machines_that_cannot_be_called_still_compute(scripts: Scripts, closed: 
     assert computed(started, 7) == 4
 
 
-#: The victim rotates with the chunk.
+#: Each chunk is tested with one victim, taken in turn.
 DEATHS = [pytest.param(*each, marks=pytest.mark.long) for each in zip(cycle((0, 1, 3)), range(0, 25, 2))]
 
 

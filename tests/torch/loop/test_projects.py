@@ -21,8 +21,8 @@ FOLDER = Path(__file__).with_name("projects")
 PROJECTS = {"transformer": True, "lora": True, "mixup": False, "one_cycle": True, "gan": False, "early_stopping": True}
 PROJECTS |= {"language_model": False, "stream": True, "distillation": True, "reinforcement": False}
 
-#: The others get only the check's comparison of gradients. The test against the plain loop compares their bits.
-WHOLLY_CHECKED = "mixup", "gan", "early_stopping", "stream"
+#: These get the full check. The rest get only its comparison of gradients, because another test compares their bits.
+FULLY_CHECKED = "mixup", "gan", "early_stopping", "stream"
 
 
 @pytest.mark.parametrize("name", PROJECTS)
@@ -67,7 +67,7 @@ def test_a_project_trains_as_its_plain_loop_on_any_number_of_processes(
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("name", WHOLLY_CHECKED)
+@pytest.mark.parametrize("name", FULLY_CHECKED)
 def test_the_check_accepts_a_project(tmp_path: Path, name: str) -> None:
     status, output = check(tmp_path, FOLDER / f"{name}.py")
     assert (status, output.count("the same bits")) == (0, 2), output
@@ -76,6 +76,6 @@ def test_the_check_accepts_a_project(tmp_path: Path, name: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("name", [name for name in PROJECTS if name not in WHOLLY_CHECKED])
+@pytest.mark.parametrize("name", [name for name in PROJECTS if name not in FULLY_CHECKED])
 def test_the_check_accepts_the_gradient_of_a_project(tmp_path: Path, name: str) -> None:
     assert compare_gradients(tmp_path, FOLDER / f"{name}.py").text.startswith("right:")

@@ -1,4 +1,4 @@
-"""Makes a new interpreter that imports PyTorch start and end about a third faster. See `runner.launch_env`.
+"""Speeds up start-up and exit by about 30 % in interpreters that import PyTorch. See `runner.launch_env`.
 
 Otherwise the garbage collector visits all of PyTorch's objects several times during the import, and again at the exit.
 """
