@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings, strategies
 
 from paramserver.models.loading import import_path, stale_modules
 from paramserver.wire.logs import quiet_grpc
@@ -69,6 +69,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_collection_finish() -> None:
     """Exclude the libraries and the collected tests from garbage collection. They live until the end anyway."""
+    # In its first property, Hypothesis creates a random generator, and warns unless the garbage collector knows its
+    # owner. The collector does not see frozen objects, so a trivial property runs first.
+    given(strategies.none())(lambda _: None)()
     gc.collect()
     gc.freeze()
 
