@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import threading
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -151,8 +152,15 @@ def test_a_state_that_is_removed_while_it_is_verified_is_not_chosen(tmp_path: Pa
     states = restarted(tmp_path, [(run_of(), 1), (run_of(), 2)])
 
     async def remove_meanwhile() -> StateChoice:
-        assert states.find(run_of()) is None
-        states.remove(lambda state: state.round == 2)
+        # Keep the only thread busy. Otherwise the verification may end before `find` returns.
+        loop, is_removed = asyncio.get_running_loop(), threading.Event()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        loop.run_in_executor(None, is_removed.wait)
+        try:
+            assert states.find(run_of()) is None
+            states.remove(lambda state: state.round == 2)
+        finally:
+            is_removed.set()
         return await until_found(states, run_of())
 
     choice = asyncio.run(remove_meanwhile())
