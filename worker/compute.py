@@ -32,7 +32,7 @@ from paramserver.worker.arithmetic import describe_platform
 from paramserver.worker.data.job_data import JobData
 from paramserver.worker.data.row_digests import Digests
 from paramserver.worker.first_parameters import first_parameters
-from paramserver.worker.scoring import RowRequest, ScoringPass
+from paramserver.worker.scoring import RowRequest, ScoringPass, Split
 from paramserver.worker.steps.denominators import check_additive, last_denominator
 from paramserver.worker.steps.full_batch import mean_over_blocks
 from paramserver.worker.steps.local_steps import local_steps
@@ -253,8 +253,8 @@ class GradientComputation:
         """Return whether the validation data has a part for each shard."""
         return self.data.divides_validation
 
-    def score(self, theta: dict[str, Array], key: HeldOut, shard: int, block: int | None) -> RowRequest | pb.Scores:
-        """Score θ on a shard's part of the validation or the test data.
+    def score(self, theta: dict[str, Array], key: Split, shard: int, block: int | None) -> RowRequest | pb.Scores:
+        """Score θ on a shard's part of the validation, the test or the training data.
 
         Begin with `block` None. After a `RowRequest`, call again with its block, and with its rows in θ. A
         process that was restarted in between begins again at block 0.

@@ -51,6 +51,8 @@ class Ask(Enum):
     NEXT_STEP = auto()
     #: The server's acknowledgement or refusal of the push.
     OUTCOME = auto()
+    #: The current θ, before the push. The answer is `Refreshed`.
+    THETA = auto()
 
 
 Request = PullRows | Push | Ask
@@ -69,6 +71,8 @@ class Step:
     buffer: Buffer
     #: In rounds, the push also asks for the next step. Otherwise the program asks later, and so gets a newer θ.
     is_in_round: bool
+    #: When `theta` arrived, on the program's clock. The program sets this.
+    arrived_at: float = 0.0
 
 
 class Rows(NamedTuple):
@@ -77,8 +81,15 @@ class Rows(NamedTuple):
     rows: dict[str, Array] | None
 
 
+class Refreshed(NamedTuple):
+    """The answer to `Ask.THETA`. `step.theta` is now current, unless the step is obsolete."""
+
+    step: Step
+    is_obsolete: bool
+
+
 #: `JobStarted` comes once on every connection. The job's result may not be saved yet when `JobEnded` comes.
-Event = Step | Rows | pb.JobStarted | pb.Acknowledged | pb.Refusal | pb.JobEnded
+Event = Step | Rows | Refreshed | pb.JobStarted | pb.Acknowledged | pb.Refusal | pb.Notice | pb.JobEnded
 
 
 class Program(Protocol):
@@ -124,6 +135,8 @@ class ProgramSession:
         self.joined = False
         #: None until the first server describes θ on the current stream.
         self._exchange: Exchange | None = None
+        #: The last step that was pushed without examples, until the server has acknowledged it.
+        self._empty_step: Step | None = None
 
     async def attach(self, streams: Sequence[Stream]) -> None:
         """Do nothing, because a program does not measure its link."""
@@ -158,7 +171,9 @@ class ProgramSession:
                 self._exchange = Exchange(self._servers, message.layout, self._job, BUILT_IN)
                 await self._servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(platform=describe_platform())))
             case "acknowledged":
-                self._program.on_event(message.acknowledged)
+                self._on_acknowledged(message.acknowledged)
+            case "notice":
+                self._program.on_event(message.notice)
             case "refusal":
                 if message.refusal.code != pb.Refusal.CODE_DUPLICATE:
                     self._servers.sent.refuse(message.refusal.shard, message.refusal.step)
@@ -171,7 +186,21 @@ class ProgramSession:
             case other:
                 raise ProtocolError(f"the server sent {other or 'an empty message'}, which this worker does not know")
 
+    def _on_acknowledged(self, acknowledged: pb.Acknowledged) -> None:
+        step = self._empty_step
+        if step is not None and (step.assignment.shard, step.assignment.step) == (
+            acknowledged.shard,
+            acknowledged.step,
+        ):
+            # An empty push makes no new version, which would otherwise free its buffer.
+            step.buffer.lent_until_version = min(step.buffer.lent_until_version, 0)
+            self._empty_step = None
+        self._program.on_event(acknowledged)
+
     async def _receive_work(self, work: pb.Work, payload: memoryview) -> None:
+        if work.number:
+            # Skip the answer to an `Ask.THETA` that is obsolete, or that has arrived twice.
+            return
         exchange = self._exchange
         if exchange is not None:
             self._servers.first.on_work(work, payload)
@@ -207,26 +236,42 @@ class ProgramSession:
             self._program.on_event(step)
             push = await self._serve_until_push(exchange, step)
             computing_s += push.computing_s
+            self._empty_step = None if is_in_round or push.gradient.samples else step
             total = await exchange.prepare(assignment, push.version, push.gradient, step.buffer, push.wanted)
             pulls_next = is_in_round and count == len(work.assignments)
             await exchange.push(total, work.in_step, computing_s if pulls_next else None)
         if not is_in_round:
             while await self._program.next_request(step) is Ask.OUTCOME:
                 await self._receive_outcome(step.assignment)
-            await self._servers.send(pb.TrainRequest(pull=pb.PullWork(held=work.version, computing_s=computing_s)))
+            await self._servers.send(pb.TrainRequest(pull=pb.PullWork(held=step.version, computing_s=computing_s)))
 
     async def _serve_until_push(self, exchange: Exchange, step: Step) -> Push:
         request = await self._program.next_request(step)
-        while isinstance(request, PullRows):
-            rows = None
-            try:
-                rows = await pull_rows(self._servers, step.assignment, exchange.tables, request.keys)
-            finally:
-                self._program.on_event(Rows(rows))
+        while isinstance(request, PullRows) or request is Ask.THETA:
+            if isinstance(request, PullRows):
+                await self._pull_rows(exchange, step, request)
+            else:
+                await self._refresh(exchange, step)
             request = await self._program.next_request(step)
         if not isinstance(request, Push):
             raise WorkAbandoned(should_pull_again=True)
         return request
+
+    async def _pull_rows(self, exchange: Exchange, step: Step, request: PullRows) -> None:
+        rows = None
+        try:
+            rows = await pull_rows(self._servers, step.assignment, exchange.tables, request.keys)
+        finally:
+            self._program.on_event(Rows(rows))
+
+    async def _refresh(self, exchange: Exchange, step: Step) -> None:
+        is_obsolete = True
+        try:
+            step.version = await exchange.refresh()
+            exchange.check_theta()
+            is_obsolete = False
+        finally:
+            self._program.on_event(Refreshed(step, is_obsolete))
 
     async def _receive_outcome(self, pushed: pb.Assignment) -> None:
         while (received := await self._servers.receive()) is not None:

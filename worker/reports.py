@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from paramserver.system.linux.malloc import release_free_memory
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ProtocolError
+from paramserver.wire.errors import DataError, ModelError, ProtocolError
 from paramserver.wire.job.schema import HELD_OUT, HeldOut, Job
 from paramserver.wire.statistics.message_size import check_statistics
 from paramserver.worker import user_warnings
@@ -16,7 +16,10 @@ from paramserver.worker.exchange.exchange import Exchange
 from paramserver.worker.exchange.initial import send_initial
 from paramserver.worker.exchange.servers import Servers
 from paramserver.worker.runner import Runner, Stopwatch
-from paramserver.worker.scoring import RowRequest
+from paramserver.worker.scoring import RowRequest, Split
+
+#: These assignments may come for any of a worker's shards, whatever its step.
+SCORING_KINDS = (pb.Assignment.KIND_VALIDATION, pb.Assignment.KIND_LOSS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,10 +39,12 @@ class Reporter:
         await self._send_statistics([each for each in assignments if each.kind == pb.Assignment.KIND_STATISTICS])
         if validations := [each for each in assignments if each.kind == pb.Assignment.KIND_VALIDATION]:
             await self._send_scores(validations, version)
+        if losses := [each for each in assignments if each.kind == pb.Assignment.KIND_LOSS]:
+            await self._send_losses(losses, version)
         for assignment in assignments:
             if assignment.kind == pb.Assignment.KIND_INITIAL:
                 await self._send_first_parameters(assignment)
-            elif assignment.kind not in (pb.Assignment.KIND_STATISTICS, pb.Assignment.KIND_VALIDATION):
+            elif assignment.kind not in (pb.Assignment.KIND_STATISTICS, *SCORING_KINDS):
                 raise ProtocolError(f"the server assigned work of an unknown kind {assignment.kind}")
 
     async def _send_statistics(self, assignments: Sequence[pb.Assignment]) -> None:
@@ -75,12 +80,26 @@ class Reporter:
         for message in messages.values():
             await self.servers.send(pb.TrainRequest(scores=message))
 
-    async def _score(self, assignments: Sequence[pb.Assignment], split: HeldOut) -> dict[int, pb.Scores]:
+    async def _send_losses(self, assignments: Sequence[pb.Assignment], version: int) -> None:
+        try:
+            losses = await self._score(assignments, "training")
+        except (ModelError, DataError) as error:
+            # Failing would cost the user the trained model.
+            user_warnings.add([f"the final loss cannot be computed: {error}"])
+            losses = {each.shard: pb.Scores(training=pb.ScoreSums()) for each in assignments}
+        await send_warnings(self.servers)
+        for each in assignments:
+            scores = pb.Scores(shard=each.shard, term=each.term, step=each.step, version=version)
+            scores.MergeFrom(losses[each.shard])
+            await self.servers.send(pb.TrainRequest(scores=scores))
+
+    async def _score(self, assignments: Sequence[pb.Assignment], split: Split) -> dict[int, pb.Scores]:
         """Score θ for several shards at the same time, and pull the embedding rows that each block needs."""
         if self.exchange is None:
             raise ProtocolError("the server assigned a validation without parameters")
         scores: dict[int, pb.Scores] = {}
-        thetas = {each.shard: self.exchange.theta for each in assignments}
+        dense = await self.exchange.pull_best(assignments[0]) if assignments[0].best else self.exchange.theta
+        thetas = {each.shard: dense for each in assignments}
         blocks: dict[int, int] = {}
         while remaining := [each for each in assignments if each.shard not in scores]:
             calls = [
@@ -91,7 +110,8 @@ class Reporter:
             for assignment, outcome in zip(remaining, await self.stopwatch.gather(calls), strict=True):
                 if isinstance(outcome, RowRequest):
                     blocks[assignment.shard] = outcome.block
-                    thetas[assignment.shard], _ = await self.exchange.with_rows(assignment, outcome.keys)
+                    with_rows, _ = await self.exchange.with_rows(assignment, outcome.keys)
+                    thetas[assignment.shard] = with_rows | dense
                 else:
                     scores[assignment.shard] = outcome
         return scores

@@ -1,19 +1,21 @@
-"""Scores θ on validation or test data, block by block. This module does not talk to the server."""
+"""Scores θ on validation, test or training data, block by block. This module does not talk to the server."""
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from paramserver.models.batches import Batch
 from paramserver.models.embeddings import keys_of, zero_untrained_rows
 from paramserver.models.framework_model import PreparedBatch, blocks_of, reads_examples
-from paramserver.models.model import Model, call, evaluate, has_custom_scores
+from paramserver.models.model import Model, call, evaluate, has_custom_scores, loss_of
 from paramserver.models.score_total import ScoreTotal
+from paramserver.models.scores import Scores, with_denominator
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ModelError
+from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job.schema import HeldOut
 from paramserver.wire.statistics.score_sums import INEXACT_AUC_WARNING, TOLERATED_AUC_ERROR
 from paramserver.wire.tensors.embeddings import Keys, Table
@@ -22,6 +24,9 @@ from paramserver.worker.data.job_data import JobData
 
 #: Maximum number of examples for which a PyTorch model pulls embedding rows at once.
 _EXAMPLES_PER_PULL = 1024
+
+#: The data on which θ is scored. Of the training data, only the loss is computed.
+Split = HeldOut | Literal["training"]
 
 
 class RowRequest(NamedTuple):
@@ -34,13 +39,13 @@ class RowRequest(NamedTuple):
 class ScoringPass:
     """One pass over the rows that the holder of a shard scores. It stops whenever it needs embedding rows."""
 
-    def __init__(self, model: Model, tables: Mapping[str, Table], data: JobData, key: HeldOut, shard: int) -> None:
+    def __init__(self, model: Model, tables: Mapping[str, Table], data: JobData, key: Split, shard: int) -> None:
         self._model = model
         self._tables = tables
         self._data = data
         self._key = key
         self._total = ScoreTotal()
-        self._blocks = iter(data.held_out(key, shard))
+        self._blocks = iter(data.training_sample(shard) if key == "training" else data.held_out(key, shard))
         if tables and reads_examples(model) and not has_custom_scores(model):
             self._blocks = _small_blocks(self._blocks)
         #: The number of the block that is scored next.
@@ -58,13 +63,14 @@ class ScoringPass:
             ModelError: if the model fails.
         """
         model = self._model
-        theta = self._data.held_out_source(self._key).parameters_to_score(theta)
+        if self._key != "training":
+            theta = self._data.held_out_source(self._key).parameters_to_score(theta)
         while self._batch is not None:
             try:
                 if self._tables and not has_rows:
                     return RowRequest(self.block, self._keys(theta, self._batch))
                 if self._prepared is None:
-                    loss, scores = evaluate(model, self._with_trained_rows(theta), self._batch)
+                    loss, scores = self._evaluate(self._with_trained_rows(theta), self._batch)
                 else:
                     loss, scores = call(model, "evaluate_prepared", theta, self._prepared)
             except ModelError as error:
@@ -74,6 +80,16 @@ class ScoringPass:
             self._batch = next(self._blocks, None)
             has_rows = False
         return self._message()
+
+    def _evaluate(self, params: dict[str, Array], batch: Batch) -> tuple[float, Scores]:
+        if self._key != "training" or reads_examples(self._model):
+            return evaluate(self._model, params, batch)
+        try:
+            loss = loss_of(self._model, params, batch)
+        except NotFinite:
+            loss = math.nan
+        # The weights of training rows have a mean of 1 over all rows, so a batch's loss counts by its rows.
+        return loss, with_denominator(batch.n)
 
     def _keys(self, theta: dict[str, Array], batch: Batch) -> dict[str, Keys]:
         if not reads_examples(self._model):
@@ -93,6 +109,9 @@ class ScoringPass:
         return params
 
     def _message(self) -> pb.Scores:
+        if self._key == "training":
+            sums = self._total.sums()
+            return pb.Scores(training=pb.ScoreSums(loss=sums.loss, denominator=sums.denominator))
         if self._data.job.data.sites or self._data.divides_validation:
             sums = self._total.sums()
             return pb.Scores(test=sums) if self._key == "test" else pb.Scores(validation=sums)

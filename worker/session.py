@@ -35,7 +35,7 @@ from paramserver.worker.exchange.servers import Servers
 from paramserver.worker.exchange.stream import Stream
 from paramserver.worker.heartbeats import Heartbeats
 from paramserver.worker.identity import WorkerIdentity
-from paramserver.worker.reports import Reporter, scored_splits, send_warnings
+from paramserver.worker.reports import SCORING_KINDS, Reporter, scored_splits, send_warnings
 from paramserver.worker.runner import Compute, Runner, Stopwatch
 from paramserver.worker.training_loop import CONNECTION_ERRORS, Turn, train
 
@@ -109,7 +109,7 @@ class WorkerSession:
         self._deferred_error: Exception | None = None
         #: The last job for which `on_end` was called, unless it has started again.
         self._last_reported_job_id = ""
-        #: The last assigned step of each shard in memory.
+        #: The last assigned step of each shard in memory; with `train.weighted`, the version of that work.
         self._last_steps: dict[int, int] = {}
 
     async def attach(self, streams: Sequence[Stream]) -> None:
@@ -240,10 +240,16 @@ class WorkerSession:
         """Free the memory of shards that now belong to other workers.
 
         The server always assigns a worker's slowest shards, so a shard that seems further behind has been reassigned.
+        With `train.weighted`, it assigns them in turn instead, so the same is true of a shard that has missed its turn.
         """
-        self._last_steps |= {assignment.shard: assignment.step for assignment in work.assignments}
-        # Validations are the exception: they are also assigned for shards that are ahead.
-        slowest = min((each.step for each in work.assignments if each.kind != pb.Assignment.KIND_VALIDATION), default=0)
+        # Scoring is the exception: it is also assigned for shards that are ahead.
+        regular = [each for each in work.assignments if each.kind not in SCORING_KINDS]
+        if self._job_computation.job.train.weighted:
+            slowest = min((self._last_steps.get(each.shard, 0) for each in regular), default=0)
+            self._last_steps |= {assignment.shard: work.version for assignment in work.assignments}
+        else:
+            slowest = min((each.step for each in regular), default=0)
+            self._last_steps |= {assignment.shard: assignment.step for assignment in work.assignments}
         for shard in [shard for shard, step in self._last_steps.items() if step + 1 < slowest]:
             del self._last_steps[shard]
             self._job_computation.forget(shard)

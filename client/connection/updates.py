@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from paramserver.client.connection.status import Status
+from paramserver.client.progress.words import name_of_loss
 from paramserver.v1 import paramserver_pb2 as pb
 
 
@@ -76,8 +77,8 @@ class Update:
 
     @property
     def step(self) -> int:
-        """Number of steps that all shards have finished."""
-        return min(self.status.clock, default=0)
+        """Number of steps that the job has finished."""
+        return self.status.step
 
     @property
     def total_steps(self) -> int:
@@ -91,7 +92,7 @@ class Update:
 
     @property
     def loss(self) -> float | None:
-        """The training loss of the last finished step; None before the first."""
+        """The loss of the last step, or at the end what `Result.loss` has; None before the first step."""
         return self.status.loss if self.status.HasField("loss") else None
 
     @property
@@ -100,7 +101,7 @@ class Update:
         return self.status.seconds
 
     def __repr__(self) -> str:
-        loss = "" if self.loss is None else f", loss {self.loss:.6g}"
+        loss = "" if self.loss is None else f", {name_of_loss(self.status.is_loss_recent)} {self.loss:.6g}"
         return f"Update({self.state}, step {self.step} of {self.total_steps or '?'}{loss})"
 
 

@@ -23,6 +23,7 @@ from paramserver.client.progress.words import (
     format_count,
     format_names,
     format_number,
+    name_of_loss,
     natural_order,
     scores_text,
     time_span,
@@ -155,8 +156,8 @@ class View:
 
     @property
     def step(self) -> int:
-        """The number of steps that all shards have finished."""
-        return min(self.status.clock, default=0)
+        """The number of steps that the job has finished."""
+        return self.status.step
 
     @property
     def steps(self) -> str:
@@ -196,13 +197,18 @@ class View:
 
     @property
     def loss(self) -> float | None:
-        """The training loss of the last finished step; None before the first."""
+        """The training loss, see `StatusResponse.loss`; None before the first step."""
         return self.status.loss if self.status.HasField("loss") else None
+
+    @property
+    def loss_name(self) -> str:
+        """What `loss` is called."""
+        return name_of_loss(self.status.is_loss_recent)
 
     @property
     def numbers(self) -> list[str]:
         """The loss, the speed, the time left and the staleness in words, as far as they are known."""
-        parts = [] if self.loss is None else [f"loss {self.loss:.6g}"]
+        parts = [] if self.loss is None else [f"{self.loss_name} {self.loss:.6g}"]
         if self.steps_per_s:
             parts.append(f"{format_number(self.steps_per_s, 3)} steps/s")
         if self.left_s:

@@ -80,3 +80,8 @@ def platform_text(platform: pb.Platform) -> str:
 def natural_order(name: str) -> list[tuple[int, str]]:
     """Return a key that sorts worker-9 before worker-10."""
     return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", name)]
+
+
+def name_of_loss(is_recent: bool) -> str:
+    """Return the name of a job's loss. A recent loss comes from the last pushes, and is not that of any one θ."""
+    return "recent loss" if is_recent else "loss"

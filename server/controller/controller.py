@@ -186,7 +186,9 @@ class Controller:
         store = self.partition.store
         assert store is not None
         if self.replayed is not None:
-            update = update._replace(global_squared_norm=self.replayed.squares)
+            # Use the logged numbers, which also depend on pushes that made no update, and so are not in the log.
+            record = self.replayed
+            update = update._replace(step=record.step, global_squared_norm=record.squares, weight=record.weight)
         elif self.remotes and update.global_squared_norm is None and needs_norm(self.job):
             # The norm spans all partitions, so collect their partial sums first, then retry the update.
             query = NormQuery(self.partition, self.remotes, update)
@@ -197,18 +199,23 @@ class Controller:
         if self.wal is not None:
             self.wal.append(update, self._now - self.engine.train_started, store)
         noise = make_noise(self.job, self.secret, self.statistics.stats)
-        norm = store.apply(update.version, update.step, update.gradients, update.global_squared_norm, noise)
+        norm = store.apply(
+            update.version, update.step, update.gradients, update.global_squared_norm, noise, update.weight
+        )
         for header in ev.shard_headers(update.gradients):
             self._totals.examples += header.samples
-            session = self.sessions.get(header.worker)
-            if session is not None and session.join.acknowledge:
-                delivery.send_acknowledgement(session, header)
+            self._acknowledge(header)
         if shortage := store.memory_shortage():
             self._save_and_fail(f"{'the coordinator' if self.remotes else 'the server'} {shortage}")
         if ending := store.updater.outcome:
             self.inbox.follow_up = ev.SearchEnded(ending)
         elif norm is not None and self.job.stop.tolerance:
             self.inbox.follow_up = ev.Measured(norm)
+
+    def _acknowledge(self, header: ev.GradientHeader) -> None:
+        session = self.sessions.get(header.worker)
+        if session is not None and session.join.acknowledge:
+            delivery.send_acknowledgement(session, header)
 
     def _answer(self, grant: ev.Grant) -> None:
         self.timeline.record_grant(grant, self._now)
@@ -250,6 +257,9 @@ class Controller:
                 self._on_pushes(session, [(message.push, payload)])
             case "pushes":
                 self._on_pushes(session, split_pushes(session.name, message.pushes.pushes, payload))
+            case "pull" if message.pull.number and self.job.program is not None:
+                # Wait for the inbox, so that the other servers have been told of this version too.
+                self.inbox.put(Resumption(lambda: self._send_theta(session, message.pull)))
             case "pull":
                 for event in messages.read_pull(session, message.pull):
                     self.feed(event)
@@ -267,6 +277,13 @@ class Controller:
             case _:
                 if (outcome := self.partition.on_message(session, message, payload, self.engine)) is not None:
                     self.feed(outcome)
+
+    def _send_theta(self, session: Session, pull: pb.PullWork) -> None:
+        """Send a program the current θ in the middle of its step, which it keeps."""
+        if self.store is not None and not session.is_refused:
+            session.held = pull.held if pull.HasField("held") else None
+            work = pb.Work(version=self.store.version, last=True, number=pull.number)
+            delivery.send_parameters(session, self.store, pb.TrainResponse(work=work))
 
     def _on_pushes(self, session: Session, pushes: Sequence[tuple[pb.Push, memoryview]]) -> None:
         """Assemble and check the gradients of one message, which may also be just a chunk of a gradient."""
@@ -333,6 +350,9 @@ class Controller:
             case ev.Progress():
                 self.history.record(effect)
                 self._totals.steps += 1
+            case ev.Skip(header):
+                self.timeline.record_push(header.worker, header.shard, header.step, self._now)
+                self._acknowledge(header)
             case ev.Refuse():
                 self.timeline.record_push(effect.worker, effect.shard, effect.step, self._now, lost=True)
                 if effect.worker in self.sessions:
@@ -346,6 +366,10 @@ class Controller:
                 log.info("shards move to faster workers: %s", reason)
             case ev.BarWorker(worker, reason) if worker in self.sessions:
                 membership.refuse(self.sessions[worker], self.job_id, reason)
+            case ev.Warn(text) if self.job.program is not None:
+                log.warning("job %s: %s", self.job_id, text)
+                for session in filter(self.includes, self.sessions.values()):
+                    session.send(encode(pb.TrainResponse(notice=pb.Notice(text=text))))
             case ev.Warn(text):
                 self.statistics.add_note(text)
             case ev.CombineStats():

@@ -30,7 +30,7 @@ MAX_VALIDATIONS = 10_000
 
 
 class History:
-    """One point for every step that all shards have completed, and the validations."""
+    """One point for every step that the job has finished, and the validations."""
 
     def __init__(self) -> None:
         #: Keyed by the field names of `pb.Point`.

@@ -24,8 +24,9 @@ def read_scores(worker: str, scores: pb.Scores) -> ev.Scored:
     metrics = tuple((metric.name, metric.value) for metric in scores.metrics)
     validation = scores.validation if scores.HasField("validation") else None
     test = scores.test if scores.HasField("test") else None
+    training = scores.training if scores.HasField("training") else None
     return ev.Scored(
-        worker, scores.shard, scores.term, scores.step, scores.version, scores.loss, metrics, validation, test
+        worker, scores.shard, scores.term, scores.step, scores.version, scores.loss, metrics, validation, test, training
     )
 
 

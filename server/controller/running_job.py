@@ -32,13 +32,18 @@ class JobProgress(SupervisionView, Protocol):
     shards: list[ShardState]
     workers: dict[str, WorkerState]
     samples: int
-    loss: float
     staleness: Counter[int]
     train_started: float
     ended_at: float
 
     @property
     def term(self) -> int: ...
+
+    @property
+    def loss(self) -> float: ...
+
+    @property
+    def is_loss_recent(self) -> bool: ...
 
     def next_deadline(self) -> float: ...
 

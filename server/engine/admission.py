@@ -68,12 +68,9 @@ def _why_invalid(engine: TrainingView, header: GradientHeader) -> str:
         return f"the job is in its {engine.phase} phase, not training"
     samples, loss = header.samples, header.loss
     if engine.job.program is not None:
-        # A program may omit the loss (in which case it is NaN), and may have no examples for a round.
-        min_samples = 0 if engine.policy.has_rounds else 1
-        if not min_samples <= samples <= MAX_PROGRAM_SAMPLES or math.isinf(loss):
-            return (
-                f"samples = {samples} is not between {min_samples} and {MAX_PROGRAM_SAMPLES:,}, or the loss is infinite"
-            )
+        # A program may omit the loss (in which case it is NaN), and may have no examples for a step.
+        if not 0 <= samples <= MAX_PROGRAM_SAMPLES or math.isinf(loss):
+            return f"samples = {samples} is not between 0 and {MAX_PROGRAM_SAMPLES:,}, or the loss is infinite"
     else:
         max_samples = engine.leases.shards[header.shard].rows * engine.job.train.local_steps
         if not 1 <= samples <= max_samples or not math.isfinite(loss):

@@ -12,6 +12,7 @@ from paramserver.server.engine.events import Assignment, Grant, Kind
 from paramserver.server.engine.leases import WorkerState
 from paramserver.server.engine.placement import ranks
 from paramserver.server.engine.view import TrainingView
+from paramserver.wire.job.length import counts_updates
 
 
 def next_work(engine: TrainingView, name: str, now: float) -> list[Assignment]:
@@ -51,12 +52,18 @@ def _next_steps(engine: TrainingView, worker: WorkerState, available: Collection
     if engine.is_finishing or engine.is_paused_for_scores:
         return []
     shards, clocks = engine.leases.shards, engine.clocks
-    ready = []
-    for shard in available:
-        # In sync, `may_start` is `Barrier.may_start`. In ssp it is the staleness bound, and in async it is always true.
-        if clocks[shard] < engine.total_steps and engine.policy.may_start(shard, clocks, engine.slowest_clock):
-            ready.append(shard)
-    ready.sort(key=lambda shard: (clocks[shard], shard))
+    if counts_updates(engine.job):
+        # A worker with several shards takes them in turn, however far apart their clocks are.
+        ready = sorted(
+            filter(engine.weighting.may_start, available), key=lambda each: (shards[each].last_version, each)
+        )
+    else:
+        ready = []
+        for shard in available:
+            # In sync, `may_start` is `Barrier.may_start`. In ssp it is the staleness bound. In async it is always true.
+            if clocks[shard] < engine.total_steps and engine.policy.may_start(shard, clocks, engine.slowest_clock):
+                ready.append(shard)
+        ready.sort(key=lambda shard: (clocks[shard], shard))
     if engine.policy.has_rounds:
         # Assign at most one unloaded shard per process. Loading is slow, and the remaining shards can still move to a
         # worker that joins in the meantime.

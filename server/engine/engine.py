@@ -1,7 +1,7 @@
 """The consistency engine: assigns work, decides which gradients count, when θ changes and when the job ends.
 
 Start with `Engine.handle`; the paths of a push and a pull follow it. Their rules are in `admission` (which pushes are
-refused), `barrier` (the rounds of `sync`) and `policies` (how far a shard may run ahead).
+refused), `barrier` (the rounds of `sync`), `policies` (how far a shard may run ahead) and `weighting`.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -18,6 +18,7 @@ from paramserver.server.engine.barrier import Barrier
 from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.events import Code, Effect, GradientHeader
 from paramserver.server.engine.health import failures, no_progress, waiting
+from paramserver.server.engine.health.participation import Participation, explain_missing_ranks
 from paramserver.server.engine.leases import Leases, ShardState, WorkerState
 from paramserver.server.engine.placement import payback
 from paramserver.server.engine.placement.balance import Balance
@@ -25,11 +26,18 @@ from paramserver.server.engine.placement.sites import Sites
 from paramserver.server.engine.scoring.scorer import Scorer
 from paramserver.server.engine.scoring.validation import Validation
 from paramserver.server.engine.state import record_of_shard, restored_shard
-from paramserver.server.engine.stopping import StopRule, explain_divergence, out_of_time
+from paramserver.server.engine.stopping import (
+    StopRule,
+    all_complete,
+    explain_divergence,
+    explain_high_loss,
+    out_of_time,
+)
 from paramserver.server.engine.times import split_turn
+from paramserver.server.engine.weighting import Weighting
 from paramserver.snapshots.engine_state import EngineState
 from paramserver.v1.paramserver_pb2 import Wait
-from paramserver.wire.job.length import steps_per_epoch, total_epochs, total_steps
+from paramserver.wire.job.length import counts_updates, finished_steps, steps_per_epoch, total_epochs, total_steps
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Cause, Ending
@@ -37,6 +45,9 @@ from paramserver.wire.job.timing import Seconds
 
 #: Events that usually unblock no other worker. Trying every open pull after each would make a round quadratic.
 _AFFECTS_ONLY_SENDER = (ev.Pushed, ev.Pulled, ev.Heartbeat, ev.Transferred, ev.ReadAdvanced, ev.Scored)
+
+#: Outside `sync`, the loss of a program leaves out a rank that has not pushed for this many steps.
+RECENT_STEPS = 10
 
 
 class Engine:
@@ -58,6 +69,7 @@ class Engine:
           never counts twice.
         - A shard has at most one holder, and each new lease has a higher term. A push with an old term is refused, so
           a worker that was thought dead cannot disturb its successor.
+        - `step` is the job's progress, see `finished_steps`. It never goes back.
         - `version` counts the updates of θ. In `sync`, the open round has at most one gradient of each shard.
         - `state` describes θ at `version`. It leaves out the open round, whose steps are repeated after a restart.
         - A pull that must wait is a flag on its worker. It is answered by the event that lets the worker proceed.
@@ -81,6 +93,7 @@ class Engine:
         self.shards: list[ShardState] = self.leases.shards
         self.workers: dict[str, WorkerState] = self.leases.workers
         self.barrier = Barrier(self.clocks, self.shards)
+        self.weighting = Weighting(job.train, self.clocks, self.shards)
         self.deadlines = Deadlines(job.server, is_program=job.program is not None)
         #: Heartbeat interval for a worker that has just joined.
         self.longest_heartbeat_s = self.deadlines.longest_heartbeat_s
@@ -88,9 +101,10 @@ class Engine:
         self._balance = Balance(job, self.leases)
         self._scorer = Scorer(Validation(job, math.inf))
         self._stop_rule = StopRule(job.stop)
+        self._participation = Participation(job.data.shards, 0, -math.inf)
 
         self.phase = "statistics"
-        #: Why the job has ended. In phase train: why it will end once the last θ is validated.
+        #: Why the job has ended. In phase train: why it will end once θ is scored.
         self.reason = ""
         self.cause: Cause = ""
         #: The `states.FailureKind` of a job that has failed.
@@ -102,10 +116,15 @@ class Engine:
         #: 0 until the statistics of all shards have arrived.
         self.steps_per_epoch = 0.0
         self.total_epochs = 0.0
-        self._finished_steps = 0
+        self.step = 0
+        #: Number of pushes that made no update, because they had no examples.
+        self._empty_pushes = 0
         self.staleness: Counter[int] = Counter()
         self.samples = 0
-        self.loss = math.nan
+        #: The highest loss among the first gradients of the shards; 0 if none is positive.
+        self._first_loss = 0.0
+        #: The loss of the last step.
+        self._step_loss = math.nan
         #: The time of all workers in training, including those that have left. No decision depends on it.
         self.seconds = Seconds()
         self.train_started = math.nan
@@ -138,9 +157,15 @@ class Engine:
         if refusal := self.check_gradient(header):
             self._end_if(failures.refuse(self, refusal, effects, now), effects, now)
             return
-        effects.append(ev.Accept(header.shard, header.step))
         self.workers[header.worker].record_push(header)
-        self._accept(header, effects, now)
+        if header.samples or self.policy.has_rounds:
+            effects.append(ev.Accept(header.shard, header.step))
+            self._accept(header, effects, now)
+        else:
+            self._skip(header, effects, now)
+        self._participation.record_push(header, self.step, now)
+        if self._finish_step(effects, now):
+            self._participation.after_step(self, effects)
 
     def _accept(self, header: GradientHeader, effects: list[Effect], now: float) -> None:
         for shard_header in header.shard_headers:
@@ -152,24 +177,48 @@ class Engine:
             # In sync, the gradient waits at the barrier until its round is complete.
             self.barrier.arrive(header)
             if self.barrier.is_complete(header.step, self.policy.quorum, self.policy.shards_per_site):
-                self._emit_apply(self.barrier.close_round(header.step), effects)
-                if self.policy.allows_sums:
-                    self._balance.plan(self, effects, now)
+                self._emit_apply(self.barrier.close_round(header.step), 1.0, effects, now)
         else:
             # In async and ssp, the gradient is applied at once.
-            self._emit_apply((header,), effects)
-        if min(self.clocks) > self._finished_steps:
-            self._finish_step(effects, now)
+            self._emit_apply((header,), self.weighting.weight(header.shard, self.version + 1), effects, now)
 
-    def _emit_apply(self, gradients: tuple[GradientHeader, ...], effects: list[Effect]) -> None:
+    def _emit_apply(
+        self, gradients: tuple[GradientHeader, ...], weight: float, effects: list[Effect], now: float
+    ) -> None:
         """Advance the version and emit `Apply`. θ itself changes when the controller carries out that effect."""
         self.version += 1
-        # Reset here, not on arrival: if the round is rolled back, the shard has still missed the earlier steps.
         for shard_header in ev.shard_headers(gradients):
-            self.shards[shard_header.shard].missed = 0
-        # With rounds, the step equals the version. Without rounds, one step is as many updates as there are shards.
-        step = 1 + (sum(self.clocks) - 1) // len(self.shards)
-        effects.append(ev.Apply(self.version, step, gradients))
+            shard = self.shards[shard_header.shard]
+            # Reset here, not on arrival: if the round is rolled back, the shard has still missed the earlier steps.
+            shard.missed = 0
+            shard.last_version = self.version
+            if shard_header.step == 0 and shard_header.loss > self._first_loss:
+                self._first_loss = shard_header.loss
+        self.weighting.update()
+        # With rounds, the schedule's step equals the version. Otherwise it takes as many pushes as there are shards.
+        pushes = sum(self.clocks) - (self._empty_pushes if counts_updates(self.job) else 0)
+        effects.append(ev.Apply(self.version, 1 + (pushes - 1) // len(self.shards), gradients, weight=weight))
+        if self.policy.allows_moves:
+            self._balance.plan(self, effects, now)
+
+    def _skip(self, header: GradientHeader, effects: list[Effect], now: float) -> None:
+        """Count a push without examples outside rounds. Only its shard's clock advances."""
+        self.clocks[header.shard] += 1
+        self._empty_pushes += 1
+        shard = self.shards[header.shard]
+        shard.record_gradient(header, now)
+        shard.missed = 0
+        shard.last_version = self.version
+        self.weighting.update()
+        effects.append(ev.Skip(header))
+
+    def _replay(self, header: GradientHeader, effects: list[Effect], now: float) -> None:
+        # The log has only updates, so any steps in between were empty.
+        self._empty_pushes += header.step - self.clocks[header.shard]
+        self.clocks[header.shard] = header.step
+        self._accept(header, effects, now)
+        # A program's loss depends on who was present, which the log does not say. It must not end the replay early.
+        self._finish_step(effects, now, may_stop_on_loss=self.job.program is None)
 
     def _on_pull(self, name: str, timing: ev.Timing | None, now: float) -> None:
         worker = self.workers.get(name)
@@ -198,12 +247,16 @@ class Engine:
         self.slowest_clock = min(self.clocks)
         # Skip trading on a join: workers often join in bursts, and shards would move again after each one.
         may_trade = self.policy.allows_sums and self.phase != "initialise" and not isinstance(event, ev.Joined)
+        may_trade = may_trade and not self.is_finishing
         leases_changed = self._balance.redistribute(may_trade, effects, now)
-        affects_all = leases_changed or self.slowest_clock != previous_slowest or self.policy.compares_all
+        compares_all = self.policy.compares_all or self.weighting.is_on
+        affects_all = leases_changed or self.slowest_clock != previous_slowest or compares_all
         if self.validation.adds_sums:
             scoring_changed, verdict = self._scorer.advance_round(self, effects, now)
             self._end_if(verdict, effects, now)
             affects_all = affects_all or scoring_changed
+        if self.is_finishing:
+            affects_all = self._end_if_scored(effects, now) or affects_all
         if isinstance(event, _AFFECTS_ONLY_SENDER) and not affects_all:
             self._answer_pull(event.worker, effects, now)
         elif not self.ended:
@@ -237,6 +290,7 @@ class Engine:
             case ev.Left(worker, reason, died):
                 if died:
                     self._end_if(failures.record_death(self, worker, reason), effects, now)
+                self._forget_loss_of(worker)
                 self.leases.leave(worker, reason, effects, now, died)
                 self.sites.leave(worker)
             case ev.Starting(worker) if worker not in self.workers:
@@ -256,7 +310,7 @@ class Engine:
                 if self.check(worker, shard, term, step) is None:
                     self._end_if(self._scorer.on_scores(self, event, effects, now), effects, now)
             case ev.Replayed(header):
-                self._accept(header, effects, now)
+                self._replay(header, effects, now)
             case ev.Misbehaved(worker, shard, step, reason, fault):
                 refusal = ev.Refuse(worker, shard, step, Code.INVALID, reason, fault)
                 self._end_if(failures.refuse(self, refusal, effects, now), effects, now)
@@ -264,9 +318,9 @@ class Engine:
                 self._end_if(failures.bar_worker(self, event, effects, now), effects, now)
             case ev.Measured(norm):
                 if ending := self._stop_rule.after_update(norm):
-                    self._finish_training(ending, effects, now)
+                    self._finish_training(ending, effects)
             case ev.SearchEnded(ending):
-                self._finish_training(ending, effects, now)
+                self._finish_training(ending, effects)
             case ev.PolicyChanged():
                 self._change_policy(event, effects)
             case ev.StopRequested(reason, cause):
@@ -297,16 +351,17 @@ class Engine:
 
     def _on_tick(self, effects: list[Effect], now: float) -> None:
         if now >= self._time_limit():
-            self._finish_training(out_of_time(self.job.stop.max_seconds), effects, now)
-            if self.ended:
-                return
+            self._finish_training(out_of_time(self.job.stop.max_seconds), effects)
+            # A job that has nothing to score must not fail for want of a worker now.
+            return
         for broken in failures.expire_leases(self, effects, now):
             self._fail(broken.reason, broken.kind, effects, now)
-        if self.policy.allows_sums and self.phase == "train" and not self.is_finishing:
-            self._balance.preempt_stragglers(self.version, effects, now)
-            self._balance.plan(self, effects, now)
         if self.phase == "train" and not self.is_finishing:
+            if self.policy.allows_moves:
+                self._balance.preempt_stragglers(self.version, effects, now)
+                self._balance.plan(self, effects, now)
             payback.review_moves(self, effects, now)
+            self._participation.on_tick(self, effects, now)
         if not self.ended:
             self._end_if(no_progress.why_give_up(self, now), effects, now)
 
@@ -328,6 +383,7 @@ class Engine:
         """Continue under another policy from the current θ. Steps that are not applied yet are computed again."""
         self.job = self.job.model_copy(update={"train": event.train})
         self.policy = policies.make_policy(event.train, event.methods, len(self.shards), self.job.data.sites)
+        self.weighting = Weighting(event.train, self.clocks, self.shards)
         discarded = self.barrier.roll_back()
         self.staleness -= Counter(self.version - header.version for header in discarded)
         for header in discarded:
@@ -370,27 +426,53 @@ class Engine:
         self.phase = phase
         self.deadlines.reset(self.workers.values())
 
-    def _finish_step(self, effects: list[Effect], now: float) -> None:
-        """Report that every shard has completed one more step, and end training if it was the last."""
-        self._finished_steps += 1
-        previous_loss = self.loss
-        # A step has no loss if the job is private, or if all its targets are ignored.
-        loss = math.nan if self.job.privacy else self.leases.mean_loss()
+    def _finish_step(self, effects: list[Effect], now: float, may_stop_on_loss: bool = True) -> bool:
+        """Return whether the last push has finished a step. If so, report it, and end training if it was the last."""
+        step = finished_steps(self.job, self.clocks, self._empty_pushes)
+        if step <= self.step:
+            return False
+        self.step = step
+        previous_loss = self._step_loss
+        loss = self._mean_loss()
         if not math.isnan(loss) and not line_search.is_failed_trial(self.job, previous_loss, loss):
-            self.loss = loss
-        elapsed_s = now - self.train_started
-        effects.append(ev.Progress(self._finished_steps, self.version, self.loss, self.samples, elapsed_s))
-        ending = self._stop_rule.after_step(self.job, self._finished_steps, self.total_steps, previous_loss, self.loss)
+            self._step_loss = loss
+        effects.append(ev.Progress(step, self.version, self._step_loss, self.samples, now - self.train_started))
+        ending = None
+        if may_stop_on_loss and (self.policy.has_rounds or not math.isnan(loss)):
+            ending = self._stop_rule.after_step(self.job, previous_loss, self._step_loss)
+        if ending is None and step >= self.total_steps:
+            ending = all_complete(self.job, self.total_steps)
         if ending is not None:
-            self._finish_training(ending, effects, now)
+            self._finish_training(ending, effects)
+        return True
 
-    def _finish_training(self, ending: Ending, effects: list[Effect], now: float) -> None:
-        """End training. The job ends at once or, if it has validation data, after the last θ is scored."""
+    def _mean_loss(self) -> float:
+        """Return the loss of a step; NaN if the job is private, or no push has had a loss."""
+        if self.job.privacy:
+            return math.nan
+        if self.job.program is None or self.policy.has_rounds:
+            return self.leases.mean_loss()
+        return self.leases.mean_loss(since_version=self.version - RECENT_STEPS * len(self.shards))
+
+    def _forget_loss_of(self, name: str) -> None:
+        """Leave a departing rank out of the loss, since θ may move on without it."""
+        program = self.job.program
+        if program is not None and program.has_ranks and not self.policy.has_rounds and name in self.workers:
+            for shard in self.workers[name].shards:
+                self.shards[shard].loss = math.nan
+
+    def _finish_training(self, ending: Ending, effects: list[Effect]) -> None:
+        """End training. `_give_work` then ends the job, at once unless θ has yet to be scored."""
         self._settle(effects)
-        if not self.validation.is_unscored(self.version):
-            self._end("done", ending, effects, now)
-        elif not self.reason:
+        if not self.reason:
             self.cause, self.reason = ending
+
+    def _end_if_scored(self, effects: list[Effect], now: float) -> bool:
+        """End a job that `is_finishing` unless scores are missing. Return whether waiting workers may now have work."""
+        has_work, may_end = self._scorer.finish(self, effects, now)
+        if may_end:
+            self._end("done", Ending(self.cause, self.reason), effects, now)
+        return has_work
 
     def _settle(self, effects: list[Effect]) -> None:
         if line_search.must_settle(self):
@@ -402,8 +484,7 @@ class Engine:
         if isinstance(verdict, ev.Broken):
             self._fail(verdict.reason, verdict.kind, effects, now)
         elif verdict is not None:
-            self._settle(effects)
-            self._end("done", verdict, effects, now)
+            self._finish_training(verdict, effects)
 
     def _fail(self, reason: str, kind: str, effects: list[Effect], now: float) -> None:
         self.failure = kind
@@ -411,10 +492,19 @@ class Engine:
 
     def _end(self, phase: str, ending: Ending, effects: list[Effect], now: float) -> None:
         self.phase = phase
-        self.cause, self.reason = ending
-        self.ended_at = now
+        # The final loss does not count as training time.
+        self.ended_at = min(now, self._scorer.final_began_at)
         self.sites.warn_of_absences(effects)
-        effects.append(ev.End(phase, ending.reason))
+        warnings = []
+        if phase != "failed":
+            found = explain_high_loss(self.job, self._first_loss, self.loss), explain_missing_ranks(self)
+            warnings = [text for text in found if text]
+        if phase == "done":
+            # Clients show the reason of a stopped job anyway.
+            effects += map(ev.Warn, warnings)
+        self.cause = ending.cause
+        self.reason = "; ".join([ending.reason, *warnings])
+        effects.append(ev.End(phase, self.reason))
 
     @property
     def term(self) -> int:
@@ -428,8 +518,23 @@ class Engine:
 
     @property
     def is_finishing(self) -> bool:
-        """Whether training is over, and the job ends once the last θ is validated."""
+        """Whether training is over, and the job ends once θ is scored."""
         return self.phase == "train" and bool(self.reason)
+
+    @property
+    def is_scoring_result(self) -> bool:
+        """Whether the job is complete apart from its final loss."""
+        return self._scorer.is_scoring_result
+
+    @property
+    def loss(self) -> float:
+        """The loss of the result if it was scored, and otherwise that of the last step; NaN before the first."""
+        return self._step_loss if self._scorer.final_loss is None else self._scorer.final_loss
+
+    @property
+    def is_loss_recent(self) -> bool:
+        """Whether `loss` comes from pushes at different versions of θ."""
+        return self._scorer.final_loss is None and self.job.train.mode != "sync"
 
     @property
     def is_paused_for_scores(self) -> bool:
@@ -454,6 +559,11 @@ class Engine:
         """Return the shards that hold the job up."""
         if self.is_paused_for_scores or self.is_finishing:
             return self._scorer.late_shards()
+        if self.phase == "train" and counts_updates(self.job):
+            absent = [shard for shard, state in enumerate(self.shards) if state.holder is None]
+            if self.weighting.is_on:
+                return sorted({*absent, *self.weighting.awaited_shards()})
+            return absent if len(absent) == len(self.shards) else []
         return waiting.late_shards(self.phase, self.shards, self.clocks)
 
     def waits(self, now: float) -> list[Wait]:
@@ -483,9 +593,12 @@ class Engine:
             version=self.version,
             shards=tuple(record_of_shard(shard, self.barrier.applied_steps(i)) for i, shard in enumerate(self.shards)),
             total_steps=self.total_steps,
-            finished_steps=self._finished_steps,
+            finished_steps=self.step,
+            empty_pushes=self._empty_pushes,
             samples=self.samples - sum(header.samples for header in open_round),
-            loss=self.loss,
+            first_loss=self._first_loss,
+            loss=self._step_loss,
+            final_loss=self._scorer.final_loss,
             elapsed_s=(self.ended_at if self.ended else now) - self.train_started,
             staleness=dict(staleness),
             flat_losses=self._stop_rule.flat_losses,
@@ -507,16 +620,21 @@ class Engine:
         engine.cause = state.cause
         engine.version = state.version
         engine.total_steps = state.total_steps
-        engine._finished_steps = state.finished_steps
+        engine.step = state.finished_steps
+        engine._empty_pushes = state.empty_pushes
         engine.samples = state.samples
-        engine.loss = state.loss
+        engine._first_loss = state.first_loss
+        engine._step_loss = state.loss
         engine.clocks[:] = [shard.clock for shard in state.shards]
         engine.shards[:] = [restored_shard(shard, now) for shard in state.shards]
+        engine.weighting.update()
+        engine._participation = Participation(job.data.shards, engine.step, now)
         engine.staleness = Counter(state.staleness)
         engine._stop_rule = StopRule(job.stop, state.flat_losses, state.small_gradients)
         engine.steps_per_epoch = steps_per_epoch(job, [shard.rows for shard in state.shards])
         engine.total_epochs = total_epochs(job, [shard.rows for shard in state.shards])
-        engine._scorer = Scorer(Validation(job, engine.steps_per_epoch, state.validation, engine.total_epochs))
+        validation = Validation(job, engine.steps_per_epoch, state.validation, engine.total_epochs)
+        engine._scorer = Scorer(validation, state.final_loss)
         engine.validation.is_divided = state.divides_validation
         engine.sites = Sites(job, engine.leases, state.sites)
         engine.train_started = now - state.elapsed_s

@@ -20,6 +20,7 @@ class Kind(enum.IntEnum):
     STATISTICS = 2
     INITIAL = 3
     VALIDATION = 4
+    LOSS = 5
 
 
 class Code(enum.Enum):
@@ -42,6 +43,8 @@ class Assignment(NamedTuple):
     shard: int
     term: int
     step: int
+    #: For `Kind.LOSS`: the version of the best θ, if that is to be scored instead of the current one; otherwise 0.
+    best: int = 0
 
 
 class GradientHeader(NamedTuple):
@@ -184,7 +187,7 @@ class Initialised(NamedTuple):
 
 
 class Scored(NamedTuple):
-    """A worker has scored θ on the validation data, or on the test data of its site."""
+    """A worker has scored θ on the validation data, on the test data of its site, or on a shard's training rows."""
 
     worker: str
     shard: int
@@ -198,6 +201,8 @@ class Scored(NamedTuple):
     #: For a site or a part of the data, `validation` and `test` replace `loss` and `metrics`.
     validation: ScoreSums | None = None
     test: ScoreSums | None = None
+    #: The answer to `Kind.LOSS`, which replaces all other scores.
+    training: ScoreSums | None = None
 
 
 class Pushed(NamedTuple):
@@ -321,6 +326,12 @@ class Accept(NamedTuple):
     step: int
 
 
+class Skip(NamedTuple):
+    """A push without examples counts, but makes no update. Acknowledge it, and discard its values."""
+
+    header: GradientHeader
+
+
 class Apply(NamedTuple):
     """Add these gradients, which are in the order of their shards, and update θ to `version`.
 
@@ -333,6 +344,8 @@ class Apply(NamedTuple):
     gradients: tuple[GradientHeader, ...]
     #: Squared L2 norm of the gradient across all servers; None with one server, or if the update needs no norm.
     global_squared_norm: float | None = None
+    #: The factor of the gradient, see `weighting`.
+    weight: float = 1.0
 
 
 class Settle(NamedTuple):
@@ -388,13 +401,13 @@ class BarWorker(NamedTuple):
 
 
 class Warn(NamedTuple):
-    """Add a note for the user to the job's result."""
+    """Tell the user something: in a note of the job's result, or in the logs of a program's workers."""
 
     text: str
 
 
 class Progress(NamedTuple):
-    """Every shard has completed `step` steps; `loss` is the sample-weighted mean of their last losses.
+    """The job has finished `step` steps; `loss` is the sample-weighted mean of the shards' last losses.
 
     With a line search, `loss` is the lowest so far, because a trial step may raise it.
     """
@@ -445,6 +458,7 @@ class End(NamedTuple):
 
 Effect = (
     Accept
+    | Skip
     | Apply
     | Settle
     | Grant

@@ -53,6 +53,8 @@ class ShardState:
     samples: int = 0
     #: The denominator of `loss`, if it is not `samples`.
     denominator: float | None = None
+    #: The version of θ after its last push.
+    last_version: int = 0
     #: The policy has changed since the assignment, so its gradient will not count.
     recalled: bool = False
     #: Number of rounds that have closed without the shard since its last gradient.
@@ -64,6 +66,11 @@ class ShardState:
     #: How often a worker fell silent while computing its current step, and when that first happened.
     silences: int = 0
     first_silence_at: float = 0.0
+
+    @property
+    def examples(self) -> float:
+        """What its last gradient counts for in a mean over shards: `denominator` if it has one, or else `samples`."""
+        return self.samples if self.denominator is None else self.denominator
 
     def assign(self, step: int) -> None:
         """Note that the holder begins to work on a step."""
@@ -451,17 +458,19 @@ class Leases:
         state.since = now
         self.unbalanced = True
 
-    def mean_loss(self) -> float:
-        """Return the mean of the last losses of all shards, weighted by their denominators; NaN if all are 0."""
+    def mean_loss(self, since_version: int = 0) -> float:
+        """Return the mean of the shards' last losses, weighted by their denominators; NaN if all are 0.
+
+        Shards whose last push is older than `since_version` are left out.
+        """
         total_weight = 0.0
         total_loss = 0.0
         # Avoid `sum`: the last bits of its result depend on the Python version.
         for shard in self.shards:
             # Skip NaN losses, since a program does not have to report one.
-            if shard.samples and not math.isnan(shard.loss):
-                weight = shard.samples if shard.denominator is None else shard.denominator
-                total_weight += weight
-                total_loss += weight * shard.loss
+            if shard.samples and not math.isnan(shard.loss) and shard.last_version >= since_version:
+                total_weight += shard.examples
+                total_loss += shard.examples * shard.loss
         return total_loss / total_weight if total_weight else math.nan
 
     def revoke_all(self, name: str, reason: str, effects: list[Effect], now: float) -> None:

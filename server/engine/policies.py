@@ -33,6 +33,8 @@ class Policy(NamedTuple):
     compares_all: bool = False
     #: Whether workers may send sums: every round adds all its gradients, and nothing looks at a single one.
     allows_sums: bool = False
+    #: Whether shards may move to faster workers, see `balance`.
+    allows_moves: bool = False
 
 
 def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int = 0) -> Policy:
@@ -49,10 +51,12 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
     async: every gradient is applied when it arrives (Dean et al., "Large Scale Distributed Deep Networks", 2012,
     section 4.1), unless it is older than `max_delay` (Maranjyan, Tyurin & Richtárik, "Ringmaster ASGD", 2025,
     algorithm 4, with a threshold of max_delay + 1). Warning: old gradients need smaller learning rates. A bound below
-    a shard's usual delay excludes the shard.
+    a shard's usual delay excludes the shard. With `train.weighted`, shards can also wait; see `weighting`.
 
     A user-defined class decides when a shard may start, see `methods.Consistency`. Otherwise it behaves like async.
     """
+    # A shard that moves loses the residual of the user's compressor.
+    allows_moves = methods.compressor is None
     if methods.consistency is not None:
         bound = f"mode = {train.mode!r} does not let it start"
         return Policy(
@@ -62,6 +66,7 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
             max_delay=train.max_delay,
             bound=bound,
             compares_all=True,
+            allows_moves=allows_moves,
         )
     match train.mode:
         case "sync":
@@ -75,12 +80,25 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
                 quorum=quorum,
                 shards_per_site=shards_per_site,
                 allows_sums=not needs_single,
+                allows_moves=not needs_single,
             )
         case "ssp":
-            bound = f"staleness bound {train.staleness}"
-            return Policy("ssp", _within(train.staleness), has_rounds=False, max_delay=train.max_delay, bound=bound)
+            return Policy(
+                "ssp",
+                _within(train.staleness),
+                has_rounds=False,
+                max_delay=train.max_delay,
+                bound=f"staleness bound {train.staleness}",
+                allows_moves=allows_moves,
+            )
         case "async":
-            return Policy("async", lambda _shard, _clocks, _slowest: True, has_rounds=False, max_delay=train.max_delay)
+            return Policy(
+                "async",
+                lambda _shard, _clocks, _slowest: True,
+                has_rounds=False,
+                max_delay=train.max_delay,
+                allows_moves=allows_moves,
+            )
 
 
 def slowest_shards(clocks: Sequence[int]) -> list[int]:

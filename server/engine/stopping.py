@@ -14,6 +14,12 @@ from paramserver.wire.job.states import Ending
 #: How many times in a row `stop.tolerance` must be met.
 PATIENCE = 3
 
+#: A job has diverged if it ends with this multiple of its first loss.
+DIVERGENCE_FACTOR = 10
+#: The loss of a smaller batch varies too much to be compared with another.
+MIN_COMPARED_ROWS = 10
+DIVERGED = "the run diverged"
+
 
 class StopRule:
     """Counts consecutive updates and steps that changed little, and decides when training is over."""
@@ -25,32 +31,30 @@ class StopRule:
         #: Updates in a row whose gradient was below the tolerance.
         self.small_gradients = small_gradients
 
-    def after_step(self, job: Job, steps: int, total_steps: int, previous_loss: float, loss: float) -> Ending | None:
-        """Return why training is over after `steps` steps; None if it continues."""
+    def after_step(self, job: Job, previous_loss: float, loss: float) -> Ending | None:
+        """Return why the loss of a step ends the training; None if it does not."""
         if tolerance := self._stop.tolerance:
             change = abs(loss - previous_loss) / max(abs(previous_loss), abs(loss), math.ulp(0.0))
             self.flat_losses = self.flat_losses + 1 if change < tolerance else 0
-        if ending := self._why_loss_ends(loss):
-            return ending
-        if steps >= total_steps:
-            return all_complete(total_steps, job.optimizer.uses_line_search)
-        return None
+        return self._why_loss_ends(job, loss)
 
-    def why_over(self, loss: float) -> Ending | None:
+    def why_over(self, job: Job, loss: float) -> Ending | None:
         """Return why training ends regardless of the steps left; None if it continues. `loss` is the last step's."""
         stop = self._stop
         if stop.tolerance and self.small_gradients >= PATIENCE:
             return Ending("converged", f"converged: gradient norm below {stop.tolerance:g} {PATIENCE} times")
-        return self._why_loss_ends(loss)
+        return self._why_loss_ends(job, loss)
 
-    def _why_loss_ends(self, loss: float) -> Ending | None:
+    def _why_loss_ends(self, job: Job, loss: float) -> Ending | None:
         stop = self._stop
+        is_recent = job.train.mode != "sync"
         if stop.target_loss is not None and loss <= stop.target_loss:
-            return Ending("target", f"loss {loss:.6g} reached the target {stop.target_loss:g}")
+            subject = f"the loss of recent pushes, {loss:.6g}," if is_recent else f"loss {loss:.6g}"
+            return Ending("target", f"{subject} reached the target {stop.target_loss:g}")
         if stop.tolerance and self.flat_losses >= PATIENCE:
+            subject = "the loss of recent pushes" if is_recent else "the loss"
             return Ending(
-                "converged",
-                f"converged: the loss changed by less than {100 * stop.tolerance:g} % {PATIENCE} times",
+                "converged", f"converged: {subject} changed by less than {100 * stop.tolerance:g} % {PATIENCE} times"
             )
         return None
 
@@ -65,9 +69,11 @@ class StopRule:
         )
 
 
-def all_complete(total_steps: int, uses_line_search: bool) -> Ending:
+def all_complete(job: Job, total_steps: int) -> Ending:
     """Return the ending of a job after its last step. A line search should have stopped by itself before then."""
-    more = ", but the search for the minimum needs more" if uses_line_search else ""
+    if job.train.updates is not None:
+        return Ending("steps", f"all {job.train.updates} updates are complete")
+    more = ", but the search for the minimum needs more" if job.optimizer.uses_line_search else ""
     return Ending("steps", f"all {total_steps} steps are complete{more}")
 
 
@@ -78,21 +84,39 @@ def out_of_time(limit_s: float) -> Ending:
 
 def explain_divergence(job: Job, version: int, reason: str) -> str:
     """Explain values that are no longer finite, and name the settings that help."""
-    train = job.train
-    rate = learning_rate_setting(job)
-    can_standardize = not (job.data.standardize or job.privacy or job.program)
-    standardize = f", or set {how_to_set('data.standardize', True)}" if can_standardize else ""
     if job.optimizer.uses_line_search:
-        return f"{reason}; check the data and the model{standardize}"
+        return f"{reason}; check the data and the model{_standardize_advice(job)}"
     # Local steps change a worker's copy of θ before the first update.
-    if not version and not train.uses_local_steps:
+    if not version and not job.train.uses_local_steps:
         return (
-            f"{reason}; θ has had no update yet, so {rate} is not the cause: check the data and the model{standardize}"
+            f"{reason}; θ has had no update yet, so {learning_rate_setting(job)} is not the cause: check the data and "
+            f"the model{_standardize_advice(job)}"
         )
-    lower = f"lower {rate}"
-    if train.mode != "sync" and job.data.shards > 1 and train.local_learning_rate is None:
+    return f"{DIVERGED}: {_divergence_advice(job)}; {reason}"
+
+
+def explain_high_loss(job: Job, first_loss: float, loss: float) -> str:
+    """Return a warning if a job ends far above its first loss, and otherwise an empty string."""
+    # An earlier model's first batch can have a loss near 0 by chance, and so can a tiny batch.
+    is_comparable = not job.task.start and not 0 < job.data.batch_size < MIN_COMPARED_ROWS
+    if not (is_comparable and 0 < DIVERGENCE_FACTOR * first_loss < loss):
+        return ""
+    return f"{DIVERGED}: the loss has risen from {first_loss:.6g} to {loss:.6g}: {_divergence_advice(job)}"
+
+
+def _divergence_advice(job: Job) -> str:
+    train = job.train
+    lower = f"lower {learning_rate_setting(job)}"
+    if train.weighted:
+        lower += f" (with weighted, the gradient of a slow shard counts about {train.staleness + 1} times)"
+    elif train.mode != "sync" and job.data.shards > 1 and train.local_learning_rate is None:
         lower += f" (in {train.mode} mode each of the {job.data.shards} shards makes an update of its own with it)"
-    return f"the run diverged: {error_feedback_advice(job)}{lower}{standardize}; {reason}"
+    return f"{error_feedback_advice(job)}{lower}{_standardize_advice(job)}"
+
+
+def _standardize_advice(job: Job) -> str:
+    can_standardize = not (job.data.standardize or job.privacy or job.program)
+    return f", or set {how_to_set('data.standardize', True)}" if can_standardize else ""
 
 
 def learning_rate_setting(job: Job) -> str:

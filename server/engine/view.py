@@ -9,6 +9,7 @@ from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.leases import Leases
 from paramserver.server.engine.placement.sites import Sites
 from paramserver.server.engine.policies import Policy
+from paramserver.server.engine.weighting import Weighting
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Cause
 
@@ -24,12 +25,16 @@ class SupervisionView(Protocol):
     deadlines: Deadlines
 
     @property
+    def step(self) -> int:
+        """The number of steps that the job has finished."""
+
+    @property
     def ended(self) -> bool:
         """Whether the job is over."""
 
     @property
     def is_finishing(self) -> bool:
-        """Whether training is over, and the job ends once the last θ is validated."""
+        """Whether training is over, and the job ends once θ is scored."""
 
     @property
     def is_paused_for_scores(self) -> bool:
@@ -46,8 +51,13 @@ class TrainingView(SupervisionView, Protocol):
     slowest_clock: int
     policy: Policy
     barrier: Barrier
+    weighting: Weighting
     sites: Sites
     reason: str
     cause: Cause
     train_started: float
     names_workers: bool
+
+    @property
+    def is_scoring_result(self) -> bool:
+        """Whether the job is complete apart from its final loss."""

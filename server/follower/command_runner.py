@@ -106,7 +106,7 @@ class CommandRunner:
             self.switch_policy(train)
             self.partition.hold_logged(record.header.shard, record.values)
             self.engine.replay(record.header)
-            self.command(ev.Apply(record.version, record.step, (record.header,), record.squares))
+            self.command(ev.Apply(record.version, record.step, (record.header,), record.squares, record.weight))
             check_replayed(record, self.store, self.engine)
         if not versions_compatible(self.engine.version, version, self.job):
             raise NotReady(f"the log leads to version {self.engine.version} of job {self.job_id}, not to {version}")
@@ -319,7 +319,9 @@ class CommandRunner:
             case ev.Apply():
                 if self.wal is not None:
                     self.wal.append(effect, 0.0, store)
-                store.apply(effect.version, effect.step, effect.gradients, effect.global_squared_norm)
+                store.apply(
+                    effect.version, effect.step, effect.gradients, effect.global_squared_norm, None, effect.weight
+                )
                 if shortage := store.memory_shortage():
                     self._send(pb.FollowResponse(out_of_memory=pb.Failure(reason=shortage)))
             case SendParameters(worker):

@@ -361,7 +361,8 @@ def _as_job_error() -> Iterator[None]:
 def read_apply(apply: pb.Apply) -> ev.Apply:
     """Return the command to update θ. Only the coordinator knows workers and losses."""
     gradients = tuple(map(_read_counted, apply.gradients))
-    return ev.Apply(apply.version, apply.step, gradients, apply.squares if apply.HasField("squares") else None)
+    squares = apply.squares if apply.HasField("squares") else None
+    return ev.Apply(apply.version, apply.step, gradients, squares, apply.weight)
 
 
 def _read_counted(counted: pb.Counted) -> ev.GradientHeader:

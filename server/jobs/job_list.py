@@ -350,9 +350,12 @@ class JobList:
 def with_progress(record: JobRecord, controller: RunningJob) -> JobRecord:
     """Return a record with the steps and the loss of its job."""
     engine = controller.engine
-    loss = controller.engine.loss if math.isfinite(controller.engine.loss) else None
     return _with_fields(
-        record, steps=min(*engine.clocks, MAX_COUNT), total_steps=min(controller.total_steps, MAX_COUNT), loss=loss
+        record,
+        steps=min(engine.step, MAX_COUNT),
+        total_steps=min(controller.total_steps, MAX_COUNT),
+        loss=engine.loss if math.isfinite(engine.loss) else None,
+        is_loss_recent=engine.is_loss_recent,
     )
 
 

@@ -198,7 +198,7 @@ class JobQueue:
         if (controller := self._current(job_id)) is not None:
             check_same_problem(controller.submitted, job)
             # A job without parameters has -1 finished steps, as its snapshot would.
-            finished_steps = min(controller.engine.clocks) if controller.engine.phase == "train" else -1
+            finished_steps = controller.engine.step if controller.engine.phase == "train" else -1
             is_up_to_date = not controller.engine.ended and finished_steps >= steps
             is_done = controller.engine.phase == "done" and not is_given_up(controller)
             if controller.submitted == job and (is_up_to_date or is_done):

@@ -46,12 +46,13 @@ def work_message(grant: ev.Grant, may_prefetch: bool) -> pb.TrainResponse:
     work.sums = grant.sums
     if grant.heartbeat_s is not None:
         work.heartbeat_s = grant.heartbeat_s
-    for kind, shard, term, step in grant.assignments:
+    for kind, shard, term, step, best in grant.assignments:
         assigned = work.assignments.add()
         assigned.kind = _KINDS[kind]
         assigned.shard = shard
         assigned.term = term
         assigned.step = step
+        assigned.best = best
     return message
 
 
@@ -85,10 +86,18 @@ def send_parameters(session: Session, store: Store, message: pb.TrainResponse) -
 
 def send_rows(session: Session, pull: pb.PullRows, payload: memoryview, store: Store | None) -> ev.Event:
     """Send the rows of an embedding table that a worker needs for its batch; return the event for the engine."""
+    if pull.best and (store is None or store.best is None or store.best.version != pull.best):
+        # A follower may not have received the command to keep this θ yet. The worker asks again.
+        reason = f"version {pull.best} is not the best θ on this server"
+        send_refusal(session, ev.Refuse(session.name, pull.shard, pull.step, ev.Code.STALE, reason))
+        return ev.Heartbeat(session.name)
     try:
-        if store is None or store.tables is None:
+        if store is not None and pull.best:
+            rows = store.read_best(pull, payload)
+        elif store is not None and store.tables is not None:
+            rows = store.tables.read(pull.table, payload)
+        else:
             raise TensorError("the job has no tables")
-        rows = store.tables.read(pull.table, payload)
     except TensorError as error:
         reason = f"rows for worker {session.name}, shard {pull.shard}, step {pull.step}: {error}"
         return ev.Misbehaved(session.name, pull.shard, pull.step, reason, error.fault)

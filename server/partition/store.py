@@ -22,7 +22,7 @@ from paramserver.snapshots.parameters import Contents, Frozen
 from paramserver.snapshots.table_files import copy_to_disk, vector_on_disk
 from paramserver.system.file_writer import cache_folder
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import StateError
+from paramserver.wire.errors import StateError, TensorError
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import warn_once
@@ -184,7 +184,8 @@ class Store:
 
         A large copy is stored on disk.
         """
-        tables = self.copy_tables(on_disk=True, with_state=False)
+        # A copy on disk is sorted already. `read_best` needs that order.
+        tables = {name: each.by_key() for name, each in self.copy_tables(on_disk=True, with_state=False).items()}
         try:
             theta = vector_on_disk(self.theta, self.scratch_folder)
         except OSError as error:
@@ -192,6 +193,22 @@ class Store:
             theta = self.copy_theta()
         self.former_best = self.best if is_extra else None
         self.best = Frozen(version, theta, tables)
+
+    def read_best(self, pull: pb.PullRows, payload: memoryview) -> Array:
+        """Return a range of the best θ, or rows of one of its tables; see `PullRows.best`.
+
+        Raises:
+            TensorError: if the request is invalid.
+        """
+        best = self.best
+        assert best is not None
+        if not pull.count and self.tables is not None:
+            return self.tables.read_copy(best.tables, pull.table, payload)
+        if not 0 < pull.count <= min(CHUNK_BYTES // best.theta.itemsize, best.theta.size - pull.offset):
+            raise TensorError(
+                f"{pull.count} values at offset {pull.offset} are not a chunk of {best.theta.size} values"
+            )
+        return best.theta[pull.offset : pull.offset + pull.count]
 
     def memory_shortage(self) -> str:
         """Return why this server is about to run out of memory, see `TableMemory.shortage`; usually empty."""
@@ -244,6 +261,7 @@ class Store:
         headers: Sequence[GradientHeader],
         global_squared_norm: float | None = None,
         noise: Noise | None = None,
+        weight: float = 1.0,
     ) -> float | None:
         """Update θ with gradients that are held here; return the gradient's norm if the job needs it.
 
@@ -251,6 +269,7 @@ class Store:
             step: number of the update in the learning-rate schedule.
             global_squared_norm: the gradient's sum of squares over all servers, after `measure`.
             noise: required for a private job.
+            weight: multiplies the gradient after it is clipped, except in averaged tensors.
         """
         gradient = self._gradient
         self._gradient = None
@@ -265,14 +284,16 @@ class Store:
         self._shared.sequence[0] += 1
         try:
             base = None if self._changes is None else self.theta.copy()
-            norm = self.updater.apply(self.theta, blocks, version, step, headers, rows, gradient, global_squared_norm)
+            norm = self.updater.apply(
+                self.theta, blocks, version, step, headers, rows, gradient, global_squared_norm, weight
+            )
             if self._changes is not None and base is not None:
                 self._change = self._changes.round(self.theta, base, version)
         finally:
             # Readers would wait forever if the sequence number stayed odd.
             self._shared.sequence[0] += 1
         if self.tables is not None:
-            self.tables.apply(version, step, headers, norm)
+            self.tables.apply(version, step, headers, norm, weight)
         self.is_whole = True
         self.version = version
         return norm

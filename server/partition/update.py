@@ -80,7 +80,7 @@ class Updater:
         self._needs_norm = needs_norm(job)
         #: Names of the averaged tensors on all servers.
         self.averaged = job.optimizer.averaged(tensor.name for tensor in layout.whole.tensors)
-        #: The ranges that `clip_norm` scales: all tensors that are not averaged.
+        #: The ranges that `clip_norm` and a weight scale: all tensors that are not averaged.
         self._clipped = [tensor.place for tensor in layout.tensors if tensor.name not in self.averaged]
         threads = max(1, min(MAX_THREADS, len(self._block_ranges) // BLOCKS_PER_THREAD))
         #: Has one thread fewer than there are shares, because the calling thread computes the first share.
@@ -131,6 +131,7 @@ class Updater:
         rows: Sequence[float] = (),
         gradient: Array | None = None,
         global_squared_norm: float | None = None,
+        weight: float = 1.0,
     ) -> float | None:
         """Update `theta` in place; return the norm of the gradient if the job needs it.
 
@@ -142,6 +143,7 @@ class Updater:
             rows: numbers that add up to the sum of squares of the gradients of table rows.
             gradient: the combined gradient, if it was computed before.
             global_squared_norm: the gradient's sum of squares over all servers, if this server holds only a part.
+            weight: multiplies the gradient after it is clipped, except in averaged tensors.
         """
         info, scale, staleness_factor = update_scalars(self._job, self._total_steps, version, step, headers)
         if self._uses_line_search:
@@ -152,19 +154,23 @@ class Updater:
             or self._optimizer.needs_whole_gradient
             or self._job.train.is_robust
             or self._scales_averages_separately(headers)
+            or (weight != 1.0 and bool(self.averaged))
         )
         if gradient is None and needs_whole:
             # Norms need the whole gradient before the first block is applied.
             gradient = self.gradient(blocks, headers)
-        if gradient is not None:
+        if gradient is None:
+            scale *= weight
+        else:
+            factor = weight
             if self._needs_norm:
                 if global_squared_norm is None:
                     global_squared_norm = squared_norm(self._layout, gradient, rows, self.averaged)
                 gradient_norm = math.sqrt(global_squared_norm)
-                factor = clip_factor(gradient_norm, self._job.optimizer.clip_norm)
-                if factor != 1.0:
-                    for place in self._clipped:
-                        gradient[place] *= factor
+                factor *= clip_factor(gradient_norm, self._job.optimizer.clip_norm)
+            if factor != 1.0:
+                for place in self._clipped:
+                    gradient[place] *= factor
             if self._optimizer.needs_whole_gradient:
                 info = info._replace(tensors=tuple(tensor.place for tensor in self._layout.tensors))
                 self._optimizer.update(theta, gradient, self.state, info, self._buffers[0][1])

@@ -196,6 +196,7 @@ def _describe_progress(engine: JobProgress, phase: str, now: float) -> pb.Status
         failure=to_enum(pb.FailureKind, engine.failure),
         version=engine.version,
         clock=engine.clocks,
+        step=engine.step,
         shards=[
             pb.ShardStatus(shard=number, clock=clock, worker=shard.holder or "", term=shard.term, rows=shard.rows)
             for number, (clock, shard) in enumerate(zip(engine.clocks, engine.shards, strict=True))
@@ -206,6 +207,7 @@ def _describe_progress(engine: JobProgress, phase: str, now: float) -> pb.Status
         seconds=0.0 if math.isnan(engine.train_started) else until - engine.train_started,
         samples=engine.samples,
         loss=None if math.isnan(engine.loss) else engine.loss,
+        is_loss_recent=engine.is_loss_recent,
     )
 
 

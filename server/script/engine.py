@@ -69,6 +69,7 @@ class ScriptEngine:
     #: The job never waits for a validation, because a script validates its model itself.
     is_finishing = False
     is_paused_for_scores = False
+    is_loss_recent = False
 
     def __init__(self, job: Job, term: int, round: int, now: float) -> None:
         self.job = job
@@ -216,6 +217,11 @@ class ScriptEngine:
     def next_deadline(self) -> float:
         """Return when the next Tick is due (infinity: never)."""
         return math.inf if self.ended else self.deadlines.next_check(self.workers.values())
+
+    @property
+    def step(self) -> int:
+        """The number of rounds that are closed."""
+        return self.version
 
     def late_shards(self) -> list[int]:
         """Return the shards that are being computed or have no process; all shards if there are no such shards."""

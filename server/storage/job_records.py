@@ -63,6 +63,7 @@ class JobRecord(BaseModel, frozen=True):
     steps: int = 0
     total_steps: int = 0
     loss: float | None = None
+    is_loss_recent: bool = False
 
     @property
     def retention_priority(self) -> int:

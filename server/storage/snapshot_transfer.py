@@ -19,6 +19,7 @@ from paramserver.system.file_writer import ScratchFile
 from paramserver.system.memory import physical_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError
+from paramserver.wire.job.length import counts_updates, finished_steps
 from paramserver.wire.job.schema import LENGTH_KEYS, MAX_STEPS, Job
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.limits import MAX_COUNT
@@ -129,8 +130,11 @@ def _check(snapshot: Snapshot, partition: int) -> None:
     if partition:
         return
     clocks = [shard.clock for shard in state.shards]
-    _require(state.finished_steps == min(clocks) and max(clocks) <= state.total_steps, "its steps do not fit together")
-    _require(state.phase != "train" or state.reason or min(clocks) < state.total_steps, "it has no step left")
+    steps = finished_steps(snapshot.current_job, clocks, state.empty_pushes)
+    furthest = steps if counts_updates(snapshot.current_job) else max(clocks)
+    _require(state.finished_steps == steps and furthest <= state.total_steps, "its steps do not fit together")
+    _require(state.phase != "train" or state.reason or steps < state.total_steps, "it has no step left")
+    _require(all(shard.last_version <= state.version for shard in state.shards), "a shard is ahead of θ")
     _require(0 <= state.elapsed_s < MAX_COUNT, "its training time is out of bounds")
     _require(snapshot.stats is not None and all(shard.rows for shard in state.shards), "it has no statistics")
     _require(not state.validation.best_version or parameters.best is not None, "its best parameters are missing")

@@ -171,7 +171,9 @@ class WriteAheadLog:
             return
         (header,) = update.gradients
         pieces = [piece.data.cast("B") for piece in store.incoming.held[header.node].blocks if piece.size]
-        record = Record(update.version, update.step, elapsed_s, header, pieces, update.global_squared_norm)
+        record = Record(
+            update.version, update.step, elapsed_s, header, pieces, update.global_squared_norm, update.weight
+        )
         size = record.nbytes
         # Record nothing as durable until the segment's base snapshot exists, because replay needs that snapshot.
         durable = self._on_disk[0] if self._missing_base is None else 0

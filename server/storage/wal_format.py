@@ -72,6 +72,8 @@ class Record(NamedTuple):
     values: Sequence[memoryview]
     #: Sum of squares of the whole gradient, if several servers share it and the update needed its norm.
     squares: float | None = None
+    #: The factor of the gradient, see `Apply.weight`.
+    weight: float = 1.0
 
     @property
     def nbytes(self) -> int:
@@ -98,7 +100,7 @@ def opening(name: SegmentName, train: TrainSection, durable: int) -> list[bytes 
 def encode(segment_id: bytes, record: Record, durable: int) -> list[bytes | memoryview]:
     """Return the pieces of a record's frame; the values are not copied."""
     # Omit the header's last field, `rest`: summed gradients occur only in sync rounds, which are not logged.
-    head = _json([record.step, record.elapsed_s, record.squares, *record.header[:-1]]).encode()
+    head = _json([record.step, record.elapsed_s, record.squares, record.weight, *record.header[:-1]]).encode()
     return _frame(segment_id, record.version, durable, head, record.values)
 
 
@@ -156,8 +158,8 @@ def read_record(frame: Frame) -> Record:
     Raises:
         ValueError: if this program cannot read it.
     """
-    step, elapsed_s, squares, *header = json.loads(frame.head)
-    return Record(frame.version, step, elapsed_s, GradientHeader(*header), (frame.values,), squares)
+    step, elapsed_s, squares, weight, *header = json.loads(frame.head)
+    return Record(frame.version, step, elapsed_s, GradientHeader(*header), (frame.values,), squares, weight)
 
 
 def _frame(

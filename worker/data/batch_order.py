@@ -106,9 +106,10 @@ class BatchOrder:
         read_ahead: Callable[[slice], None] | None = None,
     ) -> None:
         self._batches = batches
-        self._per_epoch = batches.per_epoch
+        #: The number of batches in an epoch.
+        self.per_epoch = batches.per_epoch
         #: True if the shard certainly has a new row in every batch, even in the two short ones that end an epoch.
-        self._has_no_repeats = isinstance(batches, ShardBatches) or batches.rows >= 4 * self._per_epoch
+        self._has_no_repeats = isinstance(batches, ShardBatches) or batches.rows >= 4 * self.per_epoch
         self._shuffle_of = partial(EpochShuffle, seed, shard, rows=batches.rows, windows=windows, read_ahead=read_ahead)
         #: The order of the last epoch, which is slow to compute.
         self._shuffle = self._shuffle_of(0)
@@ -116,18 +117,18 @@ class BatchOrder:
     @property
     def is_whole(self) -> bool:
         """Whether every batch is the whole shard."""
-        return self._per_epoch == 1
+        return self.per_epoch == 1
 
     def epoch_of(self, batch: int) -> int:
         """Return the epoch of a batch. Both are counted from 0."""
-        return batch // self._per_epoch
+        return batch // self.per_epoch
 
     def without_repeats(self, batches: range) -> list[int]:
         """Leave out the batches that repeat a row only to avoid being empty. At least one batch remains."""
         if self._has_no_repeats:
             return [*batches]
         assert isinstance(self._batches, StepBatches)
-        kept = [number for number in batches if not self._batches.is_repeat(number % self._per_epoch)]
+        kept = [number for number in batches if not self._batches.is_repeat(number % self.per_epoch)]
         return kept or [batches[0]]
 
     def rows_to_learn(self, batches: Sequence[int]) -> NDArray[np.int64]:
@@ -150,9 +151,9 @@ class BatchOrder:
     def _rows_of(self, first: int, last: int) -> NDArray[np.int64]:
         """Return the rows from the first to the last of some batches of one epoch, in the order of that epoch."""
         epoch = self.epoch_of(first)
-        start, stop = self._batches.part(first % self._per_epoch)
+        start, stop = self._batches.part(first % self.per_epoch)
         if last != first:
-            _, stop = self._batches.part(last % self._per_epoch)
+            _, stop = self._batches.part(last % self.per_epoch)
         # Use a local name, because another thread may read a different epoch.
         shuffle = self._shuffle
         if shuffle.epoch != epoch:

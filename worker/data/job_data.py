@@ -42,6 +42,13 @@ DUPLICATE_SAMPLE_FACTOR = 20
 #: Warn at this mean number of copies per row. Fewer are tolerated, because different people may have equal rows.
 DUPLICATE_WARNING_THRESHOLD = 0.1
 
+#: The final loss is computed on a random sample of about this many rows, if the data has more.
+SAMPLE_ROWS = 100_000
+#: The same for PyTorch and JAX models, whose examples usually cost much more.
+SAMPLE_EXAMPLES = 20_000
+#: The sample is scored in blocks of a training batch, which is known to fit in memory, or of this many rows.
+_MIN_BLOCK_ROWS = 256
+
 
 class JobData:
     """Reads a shard when it is first needed, and checks that all workers have the same data.
@@ -157,6 +164,20 @@ class JobData:
         """Return the batch of (shard, step)."""
         shard_data = self.shard(shard)
         return shard_data.batch_of(shard_data.order.rows_of(step), step)
+
+    def training_sample(self, shard: int) -> Iterator[Batch]:
+        """Yield the rows of a shard on which the final loss is computed, in blocks. All shards use the same share."""
+        shard_data = self.shard(shard)
+        is_framework = reads_examples(self._model())
+        share = (SAMPLE_EXAMPLES if is_framework else SAMPLE_ROWS) / self.stats.rows
+        count = min(shard_data.rows, math.ceil(share * shard_data.rows))
+        generator = np.random.default_rng([self.job.train.seed, shard])
+        rows = np.sort(generator.choice(shard_data.rows, count, replace=False))
+        batches = len(shard_data.full_batch_blocks) or shard_data.order.per_epoch
+        # A framework's model divides a batch into blocks itself.
+        size = count if is_framework else max(_MIN_BLOCK_ROWS, math.ceil(shard_data.rows / batches))
+        for start in range(0, count, size):
+            yield shard_data.batch_of(rows[start : start + size], 0)
 
     @cached_property
     def divides_validation(self) -> bool:

@@ -39,9 +39,9 @@ _NO_VALUES: Chunks = [(0, np.empty(0, np.uint8))]
 class Exchange:
     """The worker's θ and its buffers for gradients, each a whole vector of which every server has a range.
 
-    After `pull`, `theta` is complete and does not change until a push asks for the next work. A gradient is written to
-    a `buffer`, then passed to `prepare`, perhaps added to others, and passed to `push`. Each server gets its range in
-    shared memory if it is on this machine, and otherwise in messages.
+    After `pull`, `theta` is complete and does not change until `refresh`, or a push that asks for the next work. A
+    gradient is written to a `buffer`, then passed to `prepare`, perhaps added to others, and passed to `push`. Each
+    server gets its range in shared memory if it is on this machine, and otherwise in messages.
 
     Args:
         description: the first server's description of θ.
@@ -110,6 +110,29 @@ class Exchange:
         self._buffers.begin(work.version)
         # Report the first server's version only if it holds all of θ, because other ranges may be older.
         return first.version if first.version and self._parts[0].size == self._layout.size else work.version
+
+    async def refresh(self) -> int:
+        """Pull the current θ from all servers in the middle of a program's step, and return its version.
+
+        Raises:
+            WorkAbandoned: if the step is obsolete.
+        """
+        first = self.servers.first
+        await first.pull(0, in_step=False)
+        version = first.version or 0
+        await gather_all([server.pull(version, in_step=False) for server in self.servers.others])
+        return version
+
+    async def pull_best(self, assignment: pb.Assignment) -> dict[str, Array]:
+        """Return the tensors of the best θ, see `Assignment.best`.
+
+        Raises:
+            WorkAbandoned: if the assignment is obsolete.
+        """
+        flat = np.empty(self._layout.size, self._layout.dtype)
+        parts = zip(self.servers, self._parts, strict=True)
+        await gather_all([server.pull_best(assignment, part.part_of(flat)) for server, part in parts])
+        return self._layout.views(_read_only(flat))
 
     def _reads_all_servers(self, work: pb.Work) -> bool:
         kinds = {assignment.kind for assignment in work.assignments}

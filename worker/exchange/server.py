@@ -177,7 +177,7 @@ class Server:
         self._changes.apply(self._change, self._values)
 
     async def pull(self, version: int, in_step: bool) -> None:
-        """Bring the copy of the range to `version` or a later one. The first server is never pulled.
+        """Bring the copy of the range to `version` or a later one. Only a program pulls the first server like this.
 
         Args:
             in_step: False if the policy has changed since the last push, which makes a prefetched version useless.
@@ -205,6 +205,10 @@ class Server:
                     self.on_work(message.work, payload)
                     if message.work.last:
                         return
+                case "job" | "ended" | "layout" as kind if self._hands_out_work:
+                    # A new layout replaces the arrays of the current step.
+                    await self._on_message(message, payload)
+                    raise WorkAbandoned(should_pull_again=kind == "layout")
                 case "ended" if message.ended.job_id == self._job_id:
                     raise WorkAbandoned(should_pull_again=False)
                 case _:
@@ -266,7 +270,7 @@ class Server:
         dtype = self._part.dtype
         rows = {name: np.empty((keys[name].size, table.dim), dtype) for name, table in tables.items()}
         pending_pulls: deque[tuple[int, Array]] = deque()
-        request = partial(pb.PullRows, shard=assignment.shard, term=assignment.term, step=assignment.step)
+        request = _row_request(assignment)
         for position, (name, table) in enumerate(tables.items()):
             for block in block_slices(keys[name].size, self.welcome.chunk_bytes // max(8, table.dim * dtype.itemsize)):
                 if len(pending_pulls) == MAX_PENDING_ROW_PULLS:
@@ -278,6 +282,14 @@ class Server:
         for number, out in pending_pulls:
             await self._receive_rows(assignment, number, out)
         return rows
+
+    async def pull_best(self, assignment: pb.Assignment, out: Array) -> None:
+        """Write this server's range of the best θ to `out`; see `Assignment.best`. Raises as `pull_rows`."""
+        for block in block_slices(out.size, self.welcome.chunk_bytes // out.itemsize):
+            self._row_pulls += 1
+            request = _row_request(assignment)(number=self._row_pulls, offset=block.start, count=out[block].size)
+            await self.stream.send(pb.TrainRequest(pull_rows=request))
+            await self._receive_rows(assignment, self._row_pulls, out[block])
 
     async def _receive_rows(self, assignment: pb.Assignment, number: int, out: Array) -> None:
         while True:
@@ -328,3 +340,9 @@ class Server:
                 pass
             case other:
                 raise ProtocolError(f"{self.stream.address} sent {other or 'an empty message'} without a request")
+
+
+def _row_request(assignment: pb.Assignment) -> Callable[..., pb.PullRows]:
+    return partial(
+        pb.PullRows, shard=assignment.shard, term=assignment.term, step=assignment.step, best=assignment.best
+    )

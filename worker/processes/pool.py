@@ -34,7 +34,7 @@ from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.data.row_digests import Digests
 from paramserver.worker.processes.calls import Call, Reply, Setup, dumps
 from paramserver.worker.runner import Runner
-from paramserver.worker.scoring import RowRequest
+from paramserver.worker.scoring import RowRequest, Split
 
 _RESTART_POLL_INTERVAL_S = 0.02
 
@@ -239,15 +239,16 @@ class _RemoteComputation(GradientComputation):
     def divides_validation(self) -> bool:
         return bool(self.call(0, "reading the validation data", "divides_validation"))
 
-    def score(self, theta: dict[str, Array], key: HeldOut, shard: int, block: int | None) -> RowRequest | pb.Scores:
-        outcome: RowRequest | pb.Scores = self.call(shard, f"the {key}", "score", theta, key, shard, block)
+    def score(self, theta: dict[str, Array], key: Split, shard: int, block: int | None) -> RowRequest | pb.Scores:
+        label = "the final loss" if key == "training" else f"the {key}"
+        outcome: RowRequest | pb.Scores = self.call(shard, label, "score", theta, key, shard, block)
         if block is None:
             self._scoring_restarts[shard] = 0
         elif isinstance(outcome, RowRequest) and outcome.block == 0:
             # A new process begins the pass again, so the limit of a single call would never be reached.
             self._scoring_restarts[shard] += 1
             if self._scoring_restarts[shard] > MAX_RESTARTS:
-                raise _restart_limit_error(f"a computing process died at the {key}")
+                raise _restart_limit_error(f"a computing process died at {label}")
         return outcome
 
     def forget(self, shard: int) -> None:

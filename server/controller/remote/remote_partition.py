@@ -292,7 +292,13 @@ class RemotePartition:
 
 def _apply_message(update: ev.Apply) -> pb.Apply:
     gradients = map(_counted_message, update.gradients)
-    return pb.Apply(version=update.version, step=update.step, squares=update.global_squared_norm, gradients=gradients)
+    return pb.Apply(
+        version=update.version,
+        step=update.step,
+        squares=update.global_squared_norm,
+        weight=update.weight,
+        gradients=gradients,
+    )
 
 
 def _counted_message(header: ev.GradientHeader) -> pb.Counted:

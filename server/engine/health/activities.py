@@ -5,12 +5,14 @@ This module imports no grpc, no threading, no time and no random.
 
 from __future__ import annotations
 
+import math
 from heapq import nsmallest
 from typing import NamedTuple
 
 from paramserver.server.engine.health.waiting import name_of_work
 from paramserver.server.engine.policies import slowest_shards, why_it_waits
 from paramserver.server.engine.view import SupervisionView, TrainingView
+from paramserver.wire.job.length import counts_updates
 
 #: Maximum number of workers listed in `Activity.waits_for`.
 _MAX_NAMES_LISTED = 4
@@ -36,6 +38,7 @@ def activities(engine: SupervisionView) -> dict[str, Activity]:
         return {}
     phase, clocks = engine.phase, engine.clocks
     workers, shards = engine.leases.workers, engine.leases.shards
+    last_step = math.inf if counts_updates(engine.job) else engine.total_steps
     late = engine.late_shards()
     # Everyone waits for the same shards, so they are looked up once.
     holders = {shards[shard].holder for shard in late}
@@ -50,7 +53,7 @@ def activities(engine: SupervisionView) -> dict[str, Activity]:
                 work = name_of_work(phase, min(steps), engine.is_finishing, worker.validates)
                 computes_step = phase == "train" and not engine.is_finishing and not worker.validates
                 by_worker[name] = Activity("computes", worker.assigned_at, work, computes_step=computes_step)
-        elif phase == "train" and worker.shards and all(clocks[shard] >= engine.total_steps for shard in worker.shards):
+        elif phase == "train" and worker.shards and all(clocks[shard] >= last_step for shard in worker.shards):
             by_worker[name] = Activity("finished", worker.waiting_since)
         else:
             by_worker[name] = Activity("waits", worker.waiting_since, waits_for=slowest)
@@ -64,6 +67,7 @@ def why_they_wait(engine: TrainingView) -> dict[str, str]:
     for name, worker in engine.leases.workers.items():
         if engine.phase == "train" and worker.is_waiting and worker.shards:
             nearest = min(worker.shards, key=lambda shard: (engine.clocks[shard], shard))
-            if reason := why_it_waits(engine.policy, engine.clocks, nearest, slowest):
+            reason = why_it_waits(engine.policy, engine.clocks, nearest, slowest)
+            if reason := reason or engine.weighting.why_it_waits(nearest, engine.version):
                 reasons[name] = reason
     return reasons

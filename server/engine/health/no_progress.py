@@ -16,12 +16,13 @@ from paramserver.server.engine.placement import ranks
 from paramserver.server.engine.placement.sites import how_to_continue
 from paramserver.server.engine.view import TrainingView
 from paramserver.v1.paramserver_pb2 import Wait
+from paramserver.wire.job.length import counts_updates
 
 
 def explain_waits(engine: TrainingView, now: float) -> list[Wait]:
     """Explain the longest waits of a running job."""
     leases, sites = engine.leases, engine.sites
-    work = waiting.name_of_work(engine.phase, min(engine.clocks), engine.is_finishing, engine.is_paused_for_scores)
+    work = waiting.name_of_work(engine.phase, engine.step, engine.is_finishing, engine.is_paused_for_scores)
     if engine.phase == "train" and engine.policy.quorum and not _waits_for_scores(engine):
         work += f" ({len(engine.barrier.arrived)} gradients have arrived, {engine.policy.quorum} close the round)"
     shards = waiting.longest_waits(leases, sites, engine.late_shards())
@@ -39,7 +40,7 @@ def why_give_up(engine: TrainingView, now: float) -> Broken | None:
     outlook = _outlook(engine, now, is_running=False)
     if not outlook.absent_s or outlook.stalled_s < outlook.absent_s:
         return None
-    overdue = [shard for shard in _needed_shards(engine) if _waited_s(engine, shard, now) >= outlook.absent_s]
+    overdue = [shard for shard in _needed_shards(engine) if waited_s(engine, shard, now) >= outlook.absent_s]
     if not overdue:
         return None
     shard = overdue[0]
@@ -47,7 +48,7 @@ def why_give_up(engine: TrainingView, now: float) -> Broken | None:
     if holder is None:
         subject = "the job" if sites.chosen or sites.are_incomplete else f"shard {shard}"
         missing = waiting.missing_worker(leases, sites, shard)
-        return Broken(f"{subject} waited {_waited_s(engine, shard, now):.1f} s for {missing}{outlook.advice}")
+        return Broken(f"{subject} waited {waited_s(engine, shard, now):.1f} s for {missing}{outlook.advice}")
     worker = leases.workers[holder]
     if worker.reading is not None:
         return Broken(
@@ -67,7 +68,7 @@ def _waits_for_scores(engine: TrainingView) -> bool:
 
 def _needed_shards(engine: TrainingView) -> Sequence[int]:
     """Return the shards that still have work to do."""
-    if _waits_for_scores(engine):
+    if _waits_for_scores(engine) or (engine.phase == "train" and counts_updates(engine.job)):
         return engine.late_shards()
     if engine.phase == "train":
         return [shard for shard, clock in enumerate(engine.clocks) if clock < engine.total_steps]
@@ -84,17 +85,18 @@ def _outlook(engine: TrainingView, now: float, is_running: bool) -> waiting.Outl
     stalled_s = math.inf
     if backups_help and engine.policy.quorum:
         candidates = shards if _waits_for_scores(engine) else in_round
-        waits_s = sorted(_waited_s(engine, shard, now) for shard in candidates)
+        waits_s = sorted(waited_s(engine, shard, now) for shard in candidates)
         stalled_s = max(waits_s[: engine.policy.quorum])
     without_site = ""
     if engine.sites.chosen:
-        gone = {engine.sites.name_of(shard) for shard in shards if _waited_s(engine, shard, now) >= 0}
+        gone = {engine.sites.name_of(shard) for shard in shards if waited_s(engine, shard, now) >= 0}
         has_full_rounds = backups_help and len(in_round) == len(shards)
         without_site = how_to_continue(engine.job, len(gone), is_running, has_full_rounds)
-    return waiting.Outlook(engine.job.server.absent_s, stalled_s, without_site)
+    # The job does not fail for want of its final loss.
+    return waiting.Outlook(0.0 if engine.is_scoring_result else engine.job.server.absent_s, stalled_s, without_site)
 
 
-def _waited_s(engine: TrainingView, shard: int, now: float) -> float:
+def waited_s(engine: TrainingView, shard: int, now: float) -> float:
     """Return how long a shard has had no worker, or how late its worker is; negative if the worker is on time."""
     state = engine.leases.shards[shard]
     if state.holder is None:

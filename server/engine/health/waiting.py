@@ -35,7 +35,7 @@ def late_shards(phase: str, shards: Sequence[ShardState], clocks: Sequence[int])
 def name_of_work(phase: str, step: int, is_finishing: bool, validates: bool = False) -> str:
     """Name the work of a shard at `step`. With `validates`, name the validation before that step."""
     if is_finishing:
-        return "the last validation"
+        return "the final scoring"
     if phase == "train":
         return f"the validation before step {step}" if validates else f"step {step}"
     return "the statistics step" if phase == "statistics" else "the first θ"

@@ -32,6 +32,10 @@ class Speed(NamedTuple):
             return 0.0
         return self.transfer_s * (1 + sums) + self.compute_s * math.ceil(shards / self.processes)
 
+    def without_sums(self) -> Speed:
+        """Return the speed in `async` and `ssp`, where a worker pulls θ for every turn, and pushes every gradient."""
+        return Speed(0.0, self.compute_s + self.transfer_s * (1 + self.processes), self.processes)
+
 
 def round_s(tree: SumTree, speeds: Mapping[str, Speed], allocation: Allocation) -> float:
     """Return the seconds that the slowest worker needs for its shards."""

@@ -1,5 +1,7 @@
 """Allocates shards so that rounds are short. In plain `sync`, moving a shard cannot change the result.
 
+`async` and `ssp` have no rounds, but the same rules apply: a round there is the time for one step of every shard.
+
 `Leases` distributes the shards in proportion to the workers' weights, which at first are their numbers of processes.
 This module adds four rules:
 
@@ -133,7 +135,7 @@ class Balance:
         self._is_trade_approved = False
 
     def plan(self, engine: TrainingView, effects: list[Effect], now: float) -> None:
-        """Adapt the weights to the speeds of the workers (rules 2 and 4). Called after every round and at ticks."""
+        """Adapt the weights to the speeds of the workers (rules 2 and 4). Called after every update and at ticks."""
         if now < self._planned_at + PLAN_INTERVAL_S:
             return
         passed_s = now - self._planned_at
@@ -156,11 +158,15 @@ class Balance:
             if worker.shards or not (worker.is_excluded and worker.preemption_count)
         }
         speeds = _speeds(eligible)
+        has_rounds = engine.policy.has_rounds
+        if not has_rounds:
+            speeds = {name: speed.without_sums() for name, speed in speeds.items()}
         movable = sorted(shard for held in allocation.values() for shard in held)
         faster = fastest_allocation(self._tree, speeds, movable)
         # The round also waits for the workers whose shards cannot move.
         fixed = [worker for name, worker in self._leases.workers.items() if name not in workers]
-        fixed_s = max((worker.turn_s for worker in fixed), default=0.0)
+        turns = [1 if has_rounds else math.ceil(len(worker.shards) / worker.processes) for worker in fixed]
+        fixed_s = max((worker.turn_s * count for worker, count in zip(fixed, turns, strict=True)), default=0.0)
         current_s = max(fixed_s, round_s(self._tree, speeds, allocation))
         faster_s = max(fixed_s, round_s(self._tree, speeds, faster))
         if current_s - faster_s < max(MIN_GAIN * current_s, MIN_GAIN_S):

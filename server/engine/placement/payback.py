@@ -63,7 +63,7 @@ def _highest_load(leases: Leases) -> float:
 
 def _remaining_steps(engine: TrainingView, now: float) -> float:
     stop = engine.job.stop
-    finished = min(engine.clocks)
+    finished = engine.step
     remaining: float = engine.total_steps - finished
     if engine.job.optimizer.uses_line_search or stop.tolerance or stop.early_stopping:
         # The job may end long before its last step. Assume that it is at least half done.

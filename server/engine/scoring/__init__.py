@@ -1,1 +1,1 @@
-"""Scoring θ on validation and test data, by one worker or by several."""
+"""Scoring θ on validation, test and training data, by one worker or by several."""

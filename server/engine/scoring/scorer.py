@@ -5,54 +5,109 @@ This module imports no grpc, no threading, no time and no random.
 
 from __future__ import annotations
 
+import math
+
 from paramserver.server.engine import events as ev
 from paramserver.server.engine import line_search
 from paramserver.server.engine.assignments import available_shards
 from paramserver.server.engine.events import Assignment, Effect, Kind
 from paramserver.server.engine.health import failures
+from paramserver.server.engine.scoring.final_loss import FinalLoss
 from paramserver.server.engine.scoring.scoring_round import ScoringRound
 from paramserver.server.engine.scoring.validation import SiteScores, Validation
 from paramserver.server.engine.view import TrainingView
 from paramserver.wire.job.schema import HELD_OUT
 from paramserver.wire.job.states import Ending
 
-#: What scores mean for the job: it is done, it fails, or (None) it continues.
+#: What scores mean for the job: training is over, it fails, or (None) it continues.
 Verdict = Ending | ev.Broken | None
 
 
 class Scorer:
     """The scoring of one job. The holder of shard 0 scores θ alone, unless the data has several parts."""
 
-    def __init__(self, validation: Validation) -> None:
+    def __init__(self, validation: Validation, final_loss: float | None = None) -> None:
         self.validation = validation
         #: Set while the job waits for the sums of all parts.
         self.round: ScoringRound | None = None
+        #: The loss of the result on the training data; None unless it was scored.
+        self.final_loss = final_loss
+        #: Set once the result is being scored on the training data.
+        self._final: FinalLoss | None = None
+        self.final_began_at = math.inf
+        #: The job's step when the holder of shard 0 was last asked to score θ alone.
+        self._asked_at_step = 0
+
+    @property
+    def is_scoring_result(self) -> bool:
+        """Whether only the final loss is missing."""
+        return self._final is not None
 
     def add_assignments(self, engine: TrainingView, name: str, work: list[Assignment], now: float) -> None:
-        """Put the validations that are due in front of a worker's next work."""
-        shards = self._shards_to_score(engine, name, work, now)
-        engine.leases.workers[name].validates = bool(shards)
-        for shard in reversed(shards):
-            work.insert(0, Assignment(Kind.VALIDATION, shard, engine.leases.shards[shard].term, engine.clocks[shard]))
+        """Put the scoring that is due in front of a worker's next work."""
+        if self._final is not None:
+            scoring = self._final.assignments(engine, name, now)
+        else:
+            scoring = [
+                Assignment(Kind.VALIDATION, shard, engine.leases.shards[shard].term, engine.clocks[shard])
+                for shard in self._shards_to_validate(engine, name, work, now)
+            ]
+        engine.leases.workers[name].validates = bool(scoring)
+        work[:0] = scoring
 
-    def _shards_to_score(self, engine: TrainingView, name: str, work: list[Assignment], now: float) -> list[int]:
+    def _shards_to_validate(self, engine: TrainingView, name: str, work: list[Assignment], now: float) -> list[int]:
         worker = engine.leases.workers[name]
         if self.round is not None:
             return self.round.pending_among(available_shards(engine, name, now))[: worker.processes]
         if 0 not in worker.shards or self.validation.adds_sums:
             return []
-        if engine.is_finishing:
-            return [0]
-        # Validate only once the shard may proceed. In rounds, θ is then the version that this step uses.
-        may_proceed = any(assignment.kind is Kind.GRADIENT and assignment.shard == 0 for assignment in work)
-        return [0] if may_proceed and self.validation.is_due(engine.clocks[0]) else []
+        if not engine.is_finishing:
+            if not self.validation.is_due(engine.step):
+                return []
+            # In rounds, validate only once the shard may proceed. θ is then the version that this step uses.
+            if engine.policy.has_rounds and not any(each.kind is Kind.GRADIENT and each.shard == 0 for each in work):
+                return []
+        self._asked_at_step = engine.step
+        return [0]
+
+    def finish(self, engine: TrainingView, effects: list[Effect], now: float) -> tuple[bool, bool]:
+        """Advance a job that `is_finishing`: first the last θ is validated, and then the result gets its final loss.
+
+        Returns:
+            Whether waiting workers may now have work, and whether the job may end.
+        """
+        if self._final is None:
+            if self._needs_validation(engine):
+                return False, False
+            if not engine.job.has_final_loss:
+                return False, True
+            best_version = self.validation.state.best_version
+            self._final = FinalLoss(engine, 0 if best_version == engine.version else best_version)
+            self.final_began_at = now
+            return True, False
+        if not self._final.is_over(engine, now):
+            return False, False
+        self.final_loss = self._final.result(engine, effects)
+        return False, True
+
+    def _needs_validation(self, engine: TrainingView) -> bool:
+        # After early stopping, the result is an earlier θ.
+        return engine.cause != "validation" and self.validation.is_unscored(engine.version)
 
     def on_scores(self, engine: TrainingView, scored: ev.Scored, effects: list[Effect], now: float) -> Verdict:
         """Record the scores of θ, unless they are late or duplicates."""
         shard = engine.leases.shards[scored.shard]
+        if self._final is not None or scored.training is not None:
+            if self._final is not None and scored.training is not None:
+                shard.deaths = 0
+                self._final.round.add(scored)
+            return None
         if reason := self._why_invalid(engine, scored):
             refusal = ev.Refuse(scored.worker, scored.shard, scored.step, ev.Code.INVALID, reason, "numbers")
             return failures.refuse(engine, refusal, effects, now)
+        if not engine.policy.has_rounds:
+            # The message has the step of its shard, which may be far from the job's.
+            scored = scored._replace(step=self._asked_at_step)
         if self.round is not None:
             shard.deaths = 0
             self.round.add(scored)
@@ -93,20 +148,22 @@ class Scorer:
         if self.validation.is_divided and not self.round.has_validation_rows():
             cause = "every row has a weight of 0, an ignored target, or an empty cell for which data.missing drops it"
             return True, ev.Broken(f"{engine.job.data.validation}: there is nothing to score, because {cause}", "data")
-        scored, site_scores = self.round.combine(engine.slowest_clock, engine.sites, effects)
+        scored, site_scores = self.round.combine(engine.step, engine.sites, effects)
         self.round = None
         return True, self._record(engine, scored, site_scores, effects, now)
 
     def late_shards(self) -> list[int]:
         """Return the shards that hold up a job which waits for scores."""
+        if self._final is not None:
+            return self._final.round.late_shards()
         if self.round is not None:
             return self.round.late_shards()
         return list(self.validation.shards)
 
     def _is_round_due(self, engine: TrainingView) -> bool:
-        if engine.phase != "train" or not self.validation.is_unscored(engine.version):
+        if engine.phase != "train" or not self._needs_validation(engine):
             return False
-        return engine.is_finishing or self.validation.is_due(engine.slowest_clock)
+        return engine.is_finishing or self.validation.is_due(engine.step)
 
     def _record(
         self, engine: TrainingView, scored: ev.Scored, site_scores: SiteScores | None, effects: list[Effect], now: float
@@ -126,9 +183,4 @@ class Scorer:
             effects.append(ev.Keep(scored.version, is_extra))
         if engine.job.data.validation:
             effects.append(ev.Validated(scored, validation.epochs(scored.step), now - engine.train_started))
-        if not engine.is_finishing:
-            return validation.why_stop()
-        if validation.is_unscored(engine.version):
-            # These scores are for an earlier θ; keep waiting for the final one.
-            return None
-        return Ending(engine.cause, engine.reason)
+        return None if engine.is_finishing else validation.why_stop()

@@ -31,7 +31,8 @@ class ScoringRound:
         self._computing = list(range(len(leases.shards)))
         #: The version that is scored; None while θ may still change.
         self._version: int | None = None
-        self._pending: set[int] = set()
+        #: The shards whose parts were requested, and have not arrived.
+        self.pending: set[int] = set()
         self._received: dict[int, ev.Scored] = {}
 
     def begin(self, version: int, may_change: bool) -> bool:
@@ -41,29 +42,33 @@ class ScoringRound:
         if self._computing or version == self._version:
             return False
         self._version = version
-        self._pending = set(self._shards)
+        self.pending = set(self._shards)
         self._received = {}
         return True
 
     def late_shards(self) -> list[int]:
         """Return the shards whose gradients or sums are missing."""
-        return list(filter(self._is_computing, self._computing)) or sorted(self._pending)
+        return list(filter(self._is_computing, self._computing)) or sorted(self.pending)
 
     def pending_among(self, shards: Iterable[int]) -> list[int]:
         """Return those of the shards whose parts can be scored now, in ascending order."""
-        return sorted(self._pending.intersection(shards))
+        return sorted(self.pending.intersection(shards))
 
     def add(self, scored: ev.Scored) -> None:
         """Hold the sums of a part, unless they are duplicates or refer to a different version of θ."""
-        if scored.version == self._version and scored.shard in self._pending:
-            self._pending.remove(scored.shard)
+        if scored.version == self._version and scored.shard in self.pending:
+            self.pending.remove(scored.shard)
             self._received[scored.shard] = scored
+
+    def received(self) -> list[ev.Scored]:
+        """Return the parts that have arrived, in the order of their shards."""
+        return [self._received[shard] for shard in sorted(self._received)]
 
     def is_complete(self, backups: int, deadlines: Deadlines, now: float) -> bool:
         """Return whether all sums have arrived, except those of at most `backups` sites that are gone or hang."""
-        if self._version is None or len(self._pending) > backups:
+        if self._version is None or len(self.pending) > backups:
             return False
-        holders = (self._leases.shards[shard].holder for shard in self._pending)
+        holders = (self._leases.shards[shard].holder for shard in self.pending)
         return all(name is None or deadlines.is_overdue(self._leases.workers[name], now) for name in holders)
 
     def has_validation_rows(self) -> bool:
@@ -73,10 +78,10 @@ class ScoringRound:
     def combine(self, step: int, sites: Sites, effects: list[ev.Effect]) -> tuple[ev.Scored, SiteScores]:
         """Return the combined validation scores, and the `SiteScores`. Warn of missing sites and scores."""
         assert self._version is not None
-        received = [self._received[shard] for shard in sorted(self._received)]
+        received = self.received()
         validation = {scored.shard: scored.validation for scored in received if scored.validation is not None}
         test = [scored.test for scored in received if scored.test is not None]
-        for name in map(sites.name_of, sorted(self._pending)):
+        for name in map(sites.name_of, sorted(self.pending)):
             effects.append(ev.Warn(f"site {name} was away when the model was scored, so some scores lack its rows"))
         if left_out := sorted({name for sums in (*validation.values(), *test) for name in sums.left_out}):
             why = "the model computes them itself, so it is not known how to combine those of several sites"

@@ -1,6 +1,6 @@
 """When θ is scored on the validation data, which θ is the best, and when a lack of progress ends the training.
 
-The worker that holds shard 0 scores θ before it computes its step. In rounds, θ does not change meanwhile, so the
+The worker that holds shard 0 scores θ before it computes its next step. In rounds, θ does not change meanwhile, so the
 scores are reproducible bit for bit. The last θ is scored before the job ends.
 
 With sites or with large validation data, several workers score θ, see `scoring_round`.

@@ -1,7 +1,7 @@
 """Continues a job that was stopped or has become longer, from the state that an undisturbed run would have reached.
 
-When a job ends, the server sets the phase, returns L-BFGS to its best θ, and scores the last θ. A longer job does none
-of this at that step, so continuing undoes all three.
+When a job ends, the server sets the phase, returns L-BFGS to its best θ, and scores θ. With `train.updates`, it also
+finishes a shorter last step. A longer job does none of this at that point, so continuing undoes it all.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
+from paramserver.server.controller.history import History
 from paramserver.server.engine.scoring.validation import Validation
 from paramserver.server.engine.stopping import StopRule, all_complete, out_of_time
 from paramserver.server.partition.optimizers import lbfgs
@@ -21,7 +22,7 @@ from paramserver.snapshots.parameters import Parameters
 from paramserver.snapshots.snapshot import Snapshot, new_secret
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.identity import differences, identity_of
-from paramserver.wire.job.length import schedule_of, steps_per_epoch, total_steps
+from paramserver.wire.job.length import finished_steps, schedule_of, steps_per_epoch, total_steps
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import LENGTH_KEYS, Job, TrainSection
 from paramserver.wire.job.section import is_custom
@@ -52,13 +53,22 @@ def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
         # The job was stopped before it had parameters.
         return Snapshot(snapshot.job_id, job, train=train, submitted_by=snapshot.submitted_by, secret=snapshot.secret)
     total = total_steps(job, [shard.rows for shard in state.shards])
-    if total == state.total_steps and state.phase != "stopped":
+    steps = finished_steps(snapshot.current_job, [shard.clock for shard in state.shards], state.empty_pushes)
+    # More updates may fit into the same number of steps.
+    has_more_updates = job.train.updates is not None and steps < state.finished_steps
+    if total == state.total_steps and not has_more_updates and state.phase != "stopped":
         return snapshot
-    cause, reason = _why_over(job, state, parameters, total) or ("", "")
+    cause, reason = _why_over(snapshot.current_job, state, parameters, steps, total) or ("", "")
     state = state.model_copy(update={"total_steps": total, "cause": cause, "reason": reason})
     if not reason:
+        if has_more_updates:
+            state = state.model_copy(update={"finished_steps": steps})
+            snapshot = replace(
+                snapshot, history=History.of(snapshot.history).columns(steps) if snapshot.history else None
+            )
         return _undo_job_end(snapshot, state, parameters)
-    is_scored = not job.is_scored_by_workers or state.validation.version == state.version
+    is_validated = not job.is_scored_by_workers or state.validation.version == state.version
+    is_scored = is_validated and not snapshot.current_job.has_final_loss
     is_done = state.phase == "done" or is_scored
     return replace(snapshot, engine=state.model_copy(update={"phase": "done" if is_done else "train"}))
 
@@ -86,7 +96,7 @@ def _problem(job: Job) -> dict[str, str]:
         name = attrgetter(key)(job)
         if isinstance(name, str) and name:
             identity[key] = "a file"
-    return {key: value for key, value in identity.items() if key not in ("train.epochs", "train.steps")}
+    return {key: value for key, value in identity.items() if key.removeprefix("train.") not in LENGTH_KEYS}
 
 
 def continue_in(path: Path, job: Job) -> None:
@@ -146,6 +156,8 @@ def _check_length(snapshot: Snapshot, job: Job) -> None:
     else:
         pairs = (requested.epochs, saved.epochs), (requested.steps, saved.steps)
         is_shorter = any(new and old and new < old for new, old in pairs)
+    if requested.updates and saved.updates:
+        is_shorter = requested.updates < saved.updates
     if is_shorter:
         raise RequestError(
             f"{_describe_length(requested)} is shorter than {_describe_length(saved)}, with which job "
@@ -172,16 +184,18 @@ def _check_local_steps(snapshot: Snapshot, job: Job) -> None:
 
 
 def _describe_length(train: TrainSection) -> str:
+    if train.updates is not None:
+        return f"train.updates = {train.updates}"
     if train.steps is not None:
         return f"train.steps = {train.steps}"
     return "the default of train.epochs" if train.epochs is None else f"train.epochs = {train.epochs:g}"
 
 
-def _why_over(job: Job, state: EngineState, parameters: Parameters, total: int) -> Ending | None:
-    """Return why an undisturbed job of `total` steps would have ended in this state; None if it would continue."""
+def _why_over(job: Job, state: EngineState, parameters: Parameters, steps: int, total: int) -> Ending | None:
+    """Return why an undisturbed job of `total` steps would have ended in this state, after `steps`; None if not."""
     if state.phase != "stopped" and state.finished_steps < state.total_steps:
         return Ending(state.cause, state.reason) if state.reason else None
-    if ending := StopRule(job.stop, state.flat_losses, state.small_gradients).why_over(state.loss):
+    if ending := StopRule(job.stop, state.flat_losses, state.small_gradients).why_over(job, state.loss):
         return ending
     if job.optimizer.uses_line_search and (ending := lbfgs.outcome(lbfgs.LbfgsState(**parameters.optimizer_state))):
         return ending
@@ -190,8 +204,8 @@ def _why_over(job: Job, state: EngineState, parameters: Parameters, total: int) 
         return ending
     if 0 < job.stop.max_seconds <= state.elapsed_s:
         return out_of_time(job.stop.max_seconds)
-    if state.finished_steps >= total:
-        return all_complete(total, job.optimizer.uses_line_search)
+    if steps >= total:
+        return all_complete(job, total)
     return None
 
 
@@ -209,7 +223,9 @@ def _undo_job_end(snapshot: Snapshot, state: EngineState, parameters: Parameters
         trial = lbfgs.trial(lbfgs.LbfgsState(**parameters.optimizer_state))
         parameters = replace(parameters, theta=np.asarray(trial, parameters.layout.dtype))
         version = version - 1
-    state = state.model_copy(update={"phase": "train", "version": version, "validation": validation})
+    state = state.model_copy(
+        update={"phase": "train", "version": version, "validation": validation, "final_loss": None}
+    )
     # Generate a new secret if a finished private job has erased its own. Any secret will do, because no step is
     # repeated.
     secret = snapshot.secret or new_secret(snapshot.job)

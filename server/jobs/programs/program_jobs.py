@@ -36,7 +36,7 @@ class ProgramJobs:
     """The jobs of programs on one server, by name. Belongs to the event loop.
 
     Invariants:
-        - A name identifies one run. No request of a program erases a result. Only a request with more steps continues
+        - A name identifies one run. No request of a program erases a result. Only a longer request continues
           a job that is done, or that a user has stopped.
         - Workers see the end of a job only when its result is saved.
     """
@@ -68,7 +68,7 @@ class ProgramJobs:
                 await self._extend(record, saved, job, caller)
                 return record.job_id, job
             await self._resume_if_abandoned(record.job_id)
-            self._check_not_ended(record, finished_ok)
+            self._check_not_ended(record, saved, finished_ok)
             return record.job_id, saved
 
     def _exists(self, name: str) -> bool:
@@ -108,7 +108,7 @@ class ProgramJobs:
     async def _extend(self, record: JobRecord, saved: Job, job: Job, caller: Caller) -> None:
         differing = differing_arguments(saved, job)
         has_ended = self._end_of(record.job_id) is not None
-        is_longer = len(differing) == 1 and (job.train.steps or 0) > (saved.train.steps or 0)
+        is_longer = len(differing) == 1 and _length(job) > _length(saved)
         # Refuse to extend a job that has active workers: one of the two step counts must be a mistake.
         if not is_longer or (not has_ended and self._jobs.programs.has_active_workers(record.job_id)):
             state = "has already ended, and had" if has_ended else "exists with"
@@ -116,11 +116,11 @@ class ProgramJobs:
             listed = "; ".join(differing)
             raise RequestError(f"job {record.name} {state} other settings. In your call, {listed}. {advice}")
         if caller.key.role == "worker":
-            raise NotReady(f"job {record.name} has {saved.train.steps} steps, and only its owner can extend it")
+            raise NotReady(f"job {record.name} has {_length(saved)} {_unit(saved)}, and only its owner can extend it")
         await self._jobs.until_free()
         await self._resume(record, job, caller)
         # A job that has converged or run out of time stays as it is.
-        self._check_not_ended(record, finished_ok=False)
+        self._check_not_ended(record, job, finished_ok=False)
 
     async def _resume_if_abandoned(self, job_id: str) -> None:
         record = self._jobs.job_list.get(job_id)
@@ -136,12 +136,12 @@ class ProgramJobs:
         # The job never had parameters, so nothing is lost if it starts from the beginning.
         await self._jobs.queue.submit(record.job_id, job, caller)
 
-    def _check_not_ended(self, record: JobRecord, finished_ok: bool) -> None:
+    def _check_not_ended(self, record: JobRecord, job: Job, finished_ok: bool) -> None:
         end = self._end_of(record.job_id)
         name = shlex.quote(record.name)
         if end is None or (finished_ok and end.status != "failed"):
             return
-        to_continue = "increase steps" if end.status == "done" else f"run `paramserver resume {name}` first"
+        to_continue = f"increase {_unit(job)}" if end.status == "done" else f"run `paramserver resume {name}` first"
         to_accept = "" if end.status == "failed" else ". To get its result without training, pass finished_ok=True"
         raise RequestError(
             f"job {record.name} has already ended ({end.status}: {end.reason}). {_NEW_NAME_ADVICE}. "
@@ -252,9 +252,18 @@ class ProgramJobs:
         return self._end_of(record.job_id) is not None
 
 
+def _length(job: Job) -> int:
+    return job.train.updates or job.train.steps or 0
+
+
+def _unit(job: Job) -> str:
+    return "steps" if job.train.updates is None else "updates"
+
+
 def _describe_wait(controller: Controller) -> str:
     engine = controller.engine
     if controller.wal is not None and controller.wal.error:
         return f"the server's disk: {controller.wal.error}"
-    late = ranks.name_workers(controller.job, engine.leases, engine.late_shards())
+    # If no shard is late, the caller has no rank, and waits because other workers have all of them.
+    late = ranks.name_workers(controller.job, engine.leases, engine.late_shards() or range(len(engine.shards)))
     return late if engine.phase == "train" else f"the first θ from {late}"

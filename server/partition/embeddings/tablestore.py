@@ -17,7 +17,7 @@ from paramserver.snapshots.parameters import Contents
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
 from paramserver.wire.job.schema import Job
-from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, check_job, read_keys, read_rows
+from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, check_job, look_up_rows, read_keys, read_rows
 from paramserver.wire.tensors.layout import Array, is_finite
 from paramserver.wire.tensors.partitions import Place, partition_of
 
@@ -81,12 +81,20 @@ class TableStore:
         Raises:
             TensorError: if there is no such table, or the keys are invalid.
         """
+        return self._table(number).read(self._requested_keys(number, payload))
+
+    def read_copy(self, copies: Mapping[str, Contents], number: int, payload: memoryview) -> Array:
+        """Like `read`, but from copies of the tables that are sorted by key."""
         rows = self._table(number)
+        keys = self._requested_keys(number, payload)
+        return look_up_rows(self._job.train.seed, rows.name, rows.table, copies[rows.name].as_rows(), keys)
+
+    def _requested_keys(self, number: int, payload: memoryview) -> Keys:
         count, rest = divmod(payload.nbytes, 8)
-        allowed = CHUNK_BYTES // max(8, rows.table.dim * self.dtype.itemsize)
+        allowed = CHUNK_BYTES // max(8, self._table(number).table.dim * self.dtype.itemsize)
         if rest or count > allowed:
             raise TensorError(f"{payload.nbytes} bytes of keys came; 8 for each of up to {allowed} keys are expected")
-        return rows.read(self._parse_keys(payload, count))
+        return self._parse_keys(payload, count)
 
     def parse_rows(
         self, message: pb.PushRows | pb.Initial, payload: memoryview, received_rows: int
@@ -168,7 +176,9 @@ class TableStore:
                     squares += np.square(np.multiply(summed[1], scale, dtype=np.float64)).sum(axis=1).tolist()
         return exact_sum_terms(squares)
 
-    def apply(self, version: int, step: int, headers: Sequence[GradientHeader], norm: float | None = None) -> None:
+    def apply(
+        self, version: int, step: int, headers: Sequence[GradientHeader], norm: float | None = None, weight: float = 1.0
+    ) -> None:
         """Update the rows that have gradients. `norm` is the norm of the whole gradient, if the job needs it.
 
         Gradients are summed in the given order, so that the bits do not depend on the order of arrival. They are
@@ -180,7 +190,7 @@ class TableStore:
         info, scale, staleness_factor = update_scalars(self._job, self._total_steps, version, step, headers)
         factor = 1.0 if norm is None else clip_factor(norm, self._job.optimizer.clip_norm)
         for rows, rate, (keys, gradient) in zip(self._rows, self._rates, self._summed, strict=True):
-            gradient *= scale * staleness_factor
+            gradient *= scale * staleness_factor * weight
             if factor != 1.0:
                 gradient *= factor
             rows.update(keys, gradient, info._replace(learning_rate=info.learning_rate * rate))

@@ -31,7 +31,7 @@ def job_of(request: api.CreateRequest) -> Job:
     if not 1 <= request.workers <= MAX_ENTRIES:
         raise RequestError(f"workers is {request.workers}, but must be the number of ranks, from 1 to {MAX_ENTRIES:,}")
     for field, value in request.ListFields():
-        if field.name in ("steps", "mode", "learning_rate", "dtype"):
+        if field.name in ("steps", "updates", "mode", "weighted", "learning_rate", "dtype"):
             if field.name in settings:
                 raise RequestError(f"{field.name} is given twice: remove it from settings_json")
             settings[field.name] = value

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.progress.view import View, phase
-from paramserver.client.progress.words import platform_text, scores_text
+from paramserver.client.progress.words import name_of_loss, platform_text, scores_text
 from paramserver.training.results.result import Result
 from paramserver.wire.errors import ModelError
 from paramserver.wire.security.printable import printable
@@ -38,7 +38,7 @@ def print_answer(as_json: bool, record: Mapping[str, Any], *lines: object) -> No
 
 def print_result(result: Result) -> None:
     """Print the summary of a run."""
-    loss = "" if result.loss is None else f", loss {result.loss:.6g}"
+    loss = "" if result.loss is None else f", {name_of_loss(result.is_loss_recent)} {result.loss:.6g}"
     print(f"{result.status} after {result.steps} steps and {result.seconds:.2f} s{loss}: {result.reason}")
     if result.data is not None and result.data.sites:
         print(printable(f"training rows: {result.data.describe_sites()}"))
@@ -105,6 +105,8 @@ def print_jobs(jobs: Sequence[JobSummary]) -> None:
         submitted = time.strftime("%b %d %H:%M", time.localtime(job.submitted_at)) if job.submitted_at else "–"
         steps = f"{job.steps}/{job.total_steps}" if job.total_steps else str(job.steps or "–")
         loss = f"{job.loss:.4g}" if job.HasField("loss") else "–"
+        if job.is_loss_recent and job.HasField("loss"):
+            loss += " (recent)"
         cells = job.name, job.submitted_by or "–", job.key, submitted, phase(job.state), steps, loss
         table.add_row(*map(Text, cells))
     console = _console()

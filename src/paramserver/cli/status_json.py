@@ -17,14 +17,15 @@ from paramserver.v1 import paramserver_pb2 as pb
 def summary(status: Status) -> dict[str, Any]:
     """Return what `paramserver status --json` prints.
 
-    Some keys need an explanation: `step` is that of the slowest shard, `steps` the planned number, `clock` the next
+    Some keys need an explanation: `step` is the number of finished steps, `steps` the planned number, `clock` the next
     step of each shard, `left` the workers that have left, `staleness` the number of applied gradients by their age in
     versions, `rejected` the number of refused pushes by reason, `tables` the number of rows of each embedding table,
     and `partitions` the servers that share the parameters, the coordinator first. `validation` is the latest
     validation, and `best` the one with the best score. `idle_workers` is advice if there are more workers than shards.
     `cause` is `reason` in one word, and `refusals` names the workers that have another version of the protocol.
     `fallbacks` says which connections are slower than they could be, and what helps. `memory_bytes` is the memory of
-    the server's process, and `free_memory_bytes` how much more its machine or container allows.
+    the server's process, and `free_memory_bytes` how much more its machine or container allows. With
+    `is_loss_recent`, `loss` comes from the last pushes, and is not that of the parameters.
 
     A worker's `activity` is "computes" (`work` says what, such as "step 7"), "waits" (`waits_for` lists the workers it
     waits for, the slowest first) or "finished" (all its steps are done). `activity_s` says for how long.
@@ -47,6 +48,7 @@ def summary(status: Status) -> dict[str, Any]:
         "step": view.step,
         "steps": None if view.is_script else status.total_steps,
         "loss": view.loss,
+        "is_loss_recent": status.is_loss_recent,
         "seconds": status.seconds,
         "samples": status.samples,
         "validation": as_validation(status.validation).record() if status.HasField("validation") else None,

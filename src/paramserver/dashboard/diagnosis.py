@@ -141,7 +141,7 @@ def _missing_ranks(view: Overview) -> Iterator[Finding]:
         yield Finding("fault", "No workers: the job cannot train", remedy="Start the program that pulls and pushes.")
     elif unassigned_shards and is_overdue:
         headline = f"Ranks without a worker: {format_names(unassigned_shards)}"
-        evidence = "The job's step is that of its slowest rank."
+        evidence = "The job cannot finish without them."
         level: Level = "warning" if view.mode == "async" else "fault"
         yield Finding(level, headline, evidence, "Start your program with each missing rank.")
 

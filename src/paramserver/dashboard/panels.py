@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.status import JobSummary
 from paramserver.client.progress.view import phase
-from paramserver.client.progress.words import format_number, owner_text, time_span
+from paramserver.client.progress.words import format_number, name_of_loss, owner_text, time_span
 from paramserver.dashboard.diagnosis import Finding
 from paramserver.dashboard.overview import OpenedJob, Overview
 from paramserver.wire.security.printable import printable
@@ -40,7 +40,7 @@ def heading(view: Overview) -> str:
         numbers["step"] = f"{view.step:,}{total}"
         if is_live:
             numbers["steps per second"] = format_number(view.steps_per_s, 3)
-        numbers["loss"] = "–" if view.loss is None else format_number(view.loss, 3)
+        numbers[view.loss_name] = "–" if view.loss is None else format_number(view.loss, 3)
         for metric in status.validation.metrics[:1]:
             numbers[f"validation {escape(metric.name)}"] = format_number(metric.value, 3)
         if is_live and view.left_s:
@@ -104,7 +104,7 @@ def _job(job: JobSummary, view: Overview) -> str:
         share = job.steps / job.total_steps
     result = f"{share:.0%}" if share else ""
     if state == "done" and job.HasField("loss"):
-        result = f"loss {format_number(job.loss, 3)}"
+        result = f"{name_of_loss(job.is_loss_recent)} {format_number(job.loss, 3)}"
     kind = f"{state} opened" if is_shown and view.opened is not None else state
     return (
         f'<a class="job {kind}" href="?{urlencode({"job": job.job_id})}"><span class="state">{state}</span>'

@@ -23,6 +23,7 @@ from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.deadlines import HEALTH_CHECK_INTERVAL_S
+from paramserver.server.engine.scoring.final_loss import PATIENCE_S
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.training.in_process.client import InProcessClient, LocalStream, Training
 from paramserver.training.progress.callbacks import ProgressArgument, asks_to_stop, progress_function
@@ -257,7 +258,15 @@ class SimulatedClient(InProcessClient):
         # A push that arrives exactly at the limit still counts.
         await self._time.sleep(math.nextafter(seconds, math.inf))
         self._training.tick()
-        self._training.stop()
+        if not self._training.controller.engine.is_finishing:
+            self._training.stop()
+
+    def _on_standstill(self) -> None:
+        if self._training.controller.engine.is_scoring_result:
+            # A worker is away for good, so let the server's patience run out.
+            self._time.now += 2 * PATIENCE_S
+            self._training.tick()
+        self.stop("no simulated worker can go on")
 
     def _moment(self) -> Moment:
         controller = self._training.controller
@@ -293,8 +302,8 @@ class SimulatedClient(InProcessClient):
             )
             for number, (worker, seed) in enumerate(zip(workers, seeds, strict=True))
         ]
-        self._time.on_standstill = lambda: self.stop("no simulated worker can go on")
-        if training.controller.job.server.balance == "speed" and training.controller.engine.policy.allows_sums:
+        self._time.on_standstill = self._on_standstill
+        if training.controller.job.server.balance == "speed" and training.controller.engine.policy.allows_moves:
             tasks.append(asyncio.create_task(self._tick(training)))
         await training.wait(tasks)
 

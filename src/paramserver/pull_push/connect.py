@@ -38,6 +38,7 @@ def connect(
     init: Mapping[str, ArrayLike] | None = None,
     tables: Mapping[str, Table] | None = None,
     steps: int | None = None,
+    updates: int | None = None,
     finished_ok: bool = False,
     timeout_s: float = math.inf,
     **settings: Any,
@@ -67,7 +68,10 @@ def connect(
         init: the first θ, as arrays by name, all float32 or all float64. In mode sync, the values of rank 0 count;
             otherwise, the first to arrive. `t.keys` and `t.rows` are the first rows of a table `t`.
         tables: embedding tables by name, whose rows are pulled and pushed by key.
-        steps: the number of steps of each rank; None: until the job is stopped. A higher number extends a job.
+        steps: the number of steps of each rank. Without it and `updates`, the job runs until it is stopped. A higher
+            number extends a job.
+        updates: in mode async, instead of `steps`: the number of updates from all workers together. Nobody waits for a
+            slow worker. If the ranks have different data, add `weighted=True`; see docs/pull-push.md#sync-and-async.
         finished_ok: accept a job that is done or stopped; the loop then takes no step. For automatic restarts.
         timeout_s: how long to wait for a server that does not answer, or for somebody else to create the job.
         **settings: keys of a job, such as `learning_rate`, `optimizer` and `mode`; see docs/pull-push.md#settings.
@@ -82,9 +86,8 @@ def connect(
     check_job_name(name)
     rank = _to_python_scalar(rank)
     workers = _to_python_scalar(workers)
-    settings = {
-        key: _to_python_scalar(value) for key, value in (settings | {"steps": steps}).items() if value is not None
-    }
+    settings |= {"steps": steps, "updates": updates}
+    settings = {key: _to_python_scalar(value) for key, value in settings.items() if value is not None}
     if "dtype" in settings:
         settings["dtype"] = _dtype_name(settings["dtype"])
     allow_forks()

@@ -14,7 +14,7 @@ from numpy.typing import ArrayLike
 from paramserver.pull_push.arrays import NO_KEYS, check_names, parse_row_keys, write_gradient
 from paramserver.pull_push.calls import Calls
 from paramserver.pull_push.session_thread import SessionThread
-from paramserver.pull_push.step_source import StepSource
+from paramserver.pull_push.step_source import StepSource, is_same_step
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError
 from paramserver.wire.job.program import layout_of, ranks_may_leave, tables_of, why_invalid_push
@@ -25,6 +25,9 @@ from paramserver.worker.program_session import Push, Step
 
 #: How long a program that ends with an exception waits for the server to confirm its last push.
 LAST_PUSH_TIMEOUT_S = 2.0
+
+#: Outside `sync`, `pull` reuses a θ that arrived this recently, so that a tight loop needs one round trip for a step.
+FRESH_S = 0.001
 
 
 class Connection:
@@ -57,12 +60,14 @@ class Connection:
         self._tensor_order = [tensor.name for tensor in layout_of(job).tensors] if init is None else list(init)
         self._init = init
         label = f"job {name}" if rank is None else f"job {name}, rank {rank}"
-        self._source = StepSource(calls, session, job_id, label, self._step_number)
+        self._source = StepSource(calls, session, job_id, label, self._step_number, job.train.updates is not None)
         #: The step that has arrived and is not pushed yet.
         self._step: Step | None = None
         #: When `steps` yielded `_step`; None if it has not.
         self._yielded_at: float | None = None
-        #: Whether `_step` was lost during a pull of rows, or the job was stopped. Its push is dropped.
+        #: The version of θ at the first pull of `_step`, which decides its staleness; None before that pull.
+        self._pulled_version: int | None = None
+        #: Whether `_step` was lost during a pull, or the job was stopped. Its push is dropped.
         self._is_obsolete = False
         self._has_looped = self._has_finished = self._is_closed = False
         self._source.wait_until_joined()
@@ -93,6 +98,7 @@ class Connection:
                 raise RequestError(f"step {number} was not pushed. If this rank has no data for it, call push(None)")
             self.rank = step.assignment.shard
             self._yielded_at = time.perf_counter()
+            self._pulled_version = None
             yield number
         self._has_finished = True
 
@@ -122,13 +128,12 @@ class Connection:
         return not all(np.array_equal(values, step.theta[name]) for name, values in self._init.items())
 
     def pull(self, rows: Mapping[str, ArrayLike] | None = None) -> dict[str, Array]:
-        """Return a copy of θ as it was at the beginning of the step.
+        """Return a copy of θ: in mode sync that of the step, and otherwise the current one.
 
         After `push`, this waits for the θ of the next step. After the loop, it returns the result.
 
         Args:
             rows: integer keys of any shape, by the name of their table. A step may pull rows any number of times.
-                Outside mode sync, it gets their current values.
 
         Returns:
             The tensors of `init` by name. With `rows`, only an array of the shape `(*keys.shape, dim)` for each table.
@@ -138,13 +143,32 @@ class Connection:
             RequestError: if a table is unknown, or the keys are not integers.
         """
         if rows is None:
-            step = None if self._source.end is not None else self._current_step()
+            step = None if self._source.end is not None else self._step_with_current_theta()
             theta = self._result()[0] if step is None else step.theta
             return {name: theta[name].copy() for name in self._tensor_order}
         wanted = parse_row_keys(rows)
         check_names("table", wanted, self._tables)
         distinct = self._pull_rows(wanted)
         return {name: keys.spread(distinct[name]).copy() for name, keys in wanted.items()}
+
+    def _step_with_current_theta(self) -> Step | None:
+        """Return a step whose θ is current; None if the job has ended."""
+        step = self._current_step()
+        if step is None or step.is_in_round or self._is_obsolete:
+            return step
+        newest = step if time.perf_counter() < step.arrived_at + FRESH_S else self._source.refresh(step)
+        if newest is None:
+            self._is_obsolete = True
+            return None
+        if newest is not step:
+            # The connection was lost. A rank usually gets its step again, so the program need not notice.
+            if self._yielded_at is None or is_same_step(newest.assignment, step.assignment):
+                self._step = self._source.next_step()
+            else:
+                self._is_obsolete = True
+        if self._pulled_version is None and self._yielded_at is not None:
+            self._pulled_version = newest.version
+        return newest
 
     def _pull_rows(self, wanted: Mapping[str, DistinctKeys]) -> dict[str, Array]:
         keys = {name: wanted[name].keys if name in wanted else NO_KEYS for name in self._tables}
@@ -175,8 +199,9 @@ class Connection:
         Args:
             gradient: the mean gradient over the examples, with the names, shapes and dtype of θ. For a table, give
                 `(keys, gradients)`, where the gradients have the shape `(*keys.shape, dim)`. Those of a repeated key
-                are added. A table may be left out. In mode sync, None means that this rank has no data for the step.
-            samples: the number of examples. The gradients of a round are weighted by it.
+                are added. A table may be left out. None means that this rank has no data for the step. Outside mode
+                sync, it makes no update.
+            samples: the number of examples. In mode sync, and with `weighted`, the ranks count in proportion to it.
             loss: the mean loss, for the status and the dashboard.
 
         Raises:
@@ -192,12 +217,15 @@ class Connection:
             raise RequestError(reason)
         if self._is_obsolete:
             why = "the server has withdrawn the step" if self._source.end is None else "the job has ended"
-            self._source.warn(f"the push of step {self._step_number(step.assignment)} does not count, because {why}")
+            if not self._source.has_reached_updates:
+                self._source.warn(
+                    f"the push of step {self._step_number(step.assignment)} does not count, because {why}"
+                )
             self._step = None
             self._yielded_at = None
             self._is_obsolete = False
             return
-        version = step.version
+        version = step.version if self._pulled_version is None else self._pulled_version
         dtype = step.buffer.flat.dtype
         while step is not None:
             copied, wanted = write_gradient(gradient, samples, loss, step.buffer.views, self._tables, dtype)

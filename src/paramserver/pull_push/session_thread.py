@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -59,6 +60,8 @@ class SessionThread:
 
     def on_event(self, event: Event) -> None:
         """Queue an event for the program. The session calls this in its own thread."""
+        if isinstance(event, Step):
+            event.arrived_at = time.perf_counter()
         self._events.put(event)
 
     async def next_request(self, step: Step) -> Request:

@@ -14,7 +14,7 @@ from paramserver.wire.errors import JobFailed, ModelError, NotReady, Paramserver
 from paramserver.wire.security.printable import printable
 from paramserver.wire.tensors.embeddings import Keys
 from paramserver.wire.tensors.layout import Array
-from paramserver.worker.program_session import Ask, Event, PullRows, Push, Rows, Step
+from paramserver.worker.program_session import Ask, Event, PullRows, Push, Refreshed, Rows, Step
 
 log = logging.getLogger(__name__)
 
@@ -31,16 +31,24 @@ class StepSource:
     Args:
         label: begins each line of the log, such as "job line, rank 0".
         step_number: returns the number by which the program knows a step.
+        has_update_limit: whether the job has `train.updates`. The steps that are in progress at its end do not count.
     """
 
     def __init__(
-        self, calls: Calls, session: SessionThread, job_id: str, label: str, step_number: Callable[[pb.Assignment], int]
+        self,
+        calls: Calls,
+        session: SessionThread,
+        job_id: str,
+        label: str,
+        step_number: Callable[[pb.Assignment], int],
+        has_update_limit: bool = False,
     ) -> None:
         self._calls = calls
         self._session = session
         self._job_id = job_id
         self._label = label
         self._step_number = step_number
+        self._has_update_limit = has_update_limit
         #: Set once the job is done or stopped, and its result is saved.
         self.end: pb.PollProgramResponse | None = None
         #: The dense tensors of the result and their version, or why they cannot be read; None before the end.
@@ -58,11 +66,17 @@ class StepSource:
         #: The version of the last step.
         self._version = 0
         self._rows: Rows | None = None
+        self._refreshed: Refreshed | None = None
         #: True from the moment the session joins the job until a step arrives.
         self._has_just_joined = False
         #: The server's answer to the last push; None if none has arrived.
         self._outcome: pb.Acknowledged | pb.Refusal | None = None
         self._refusal_count = 0
+
+    @property
+    def has_reached_updates(self) -> bool:
+        """Whether the job has made all its `train.updates`, so that it is normal if the last push did not count."""
+        return self._has_update_limit and self.end is not None and self.end.state == pb.JOB_STATE_DONE
 
     def wait_until_joined(self) -> None:
         """Wait until the job has left the queue and accepted this worker."""
@@ -84,6 +98,20 @@ class StepSource:
     def give_back(self, step: Step) -> None:
         """Give up a step without pushing, so that it comes again with the newest θ."""
         self._session.request(step, Ask.NEXT_STEP)
+
+    def refresh(self, step: Step) -> Step | None:
+        """Return a step with the current θ; None if the job has ended.
+
+        That is `step` itself, unless it has become obsolete. It is then the step that `next_step` returns next.
+        """
+        self._refreshed = None
+        self._session.request(step, Ask.THETA)
+        self._wait(lambda: self._refreshed is not None or self._offered_step is not None)
+        if self._refreshed is not None and not self._refreshed.is_obsolete:
+            step.arrived_at = time.perf_counter()
+            return step
+        self._wait_until_offered()
+        return self._offered_step
 
     def pull_rows(self, step: Step, keys: Mapping[str, Keys]) -> dict[str, Array] | None:
         """Return the rows of these keys; None if the step has become obsolete."""
@@ -113,7 +141,7 @@ class StepSource:
         """After `wait_until_confirmed`, return the same step if a broken connection has lost its push."""
         if self._outcome is not None or self._offered_step is None:
             return None
-        return self.next_step() if _is_same_step(self._offered_step.assignment, pushed.assignment) else None
+        return self.next_step() if is_same_step(self._offered_step.assignment, pushed.assignment) else None
 
     def describe_lost_pushes(self, clocks: Sequence[int]) -> str:
         """Describe the pushes missing from a server with these clocks, such as "the push of step 3"; empty if none."""
@@ -169,12 +197,16 @@ class StepSource:
                 self._has_just_joined = False
             case Rows():
                 self._rows = event
+            case Refreshed():
+                self._refreshed = event
+            case pb.Notice():
+                self.warn(printable(event.text))
             case pb.JobStarted():
                 self._has_just_joined = True
             case pb.JobEnded(status=pb.JOB_STATE_REFUSED):
                 raise JobFailed(printable(event.reason))
             case pb.Acknowledged() | pb.Refusal():
-                if self._unconfirmed_push is not None and _is_same_step(event, self._unconfirmed_push):
+                if self._unconfirmed_push is not None and is_same_step(event, self._unconfirmed_push):
                     self._unconfirmed_push = None
                     self._outcome = event
                 if isinstance(event, pb.Refusal):
@@ -198,6 +230,9 @@ class StepSource:
         self._last_pushes.pop(refusal.shard, None)
         if refusal.code == pb.Refusal.CODE_INVALID:
             raise ModelError(f"the server has refused the last push: {printable(refusal.reason)}")
+        if refusal.code == pb.Refusal.CODE_FENCED and self._has_update_limit:
+            # The push came after the last update.
+            return
         self._refusal_count += 1
         # Warn only once, because refusals are routine with backup workers or max_delay.
         if self._refusal_count == 1:
@@ -226,11 +261,12 @@ class StepSource:
         self.end = end
         self._offered_step = None
         self._unconfirmed_push = None
-        if lost := self.describe_lost_pushes(end.clock):
+        if not self.has_reached_updates and (lost := self.describe_lost_pushes(end.clock)):
             self.warn(f"the job has ended without {lost}: {end.reason}")
         elif end.state == pb.JOB_STATE_STOPPED:
             self.warn(f"the job is stopped: {end.reason}")
 
 
-def _is_same_step(one: pb.Assignment | pb.Acknowledged | pb.Refusal, other: pb.Assignment) -> bool:
+def is_same_step(one: pb.Assignment | pb.Acknowledged | pb.Refusal, other: pb.Assignment) -> bool:
+    """Return whether two messages are about the same step of the same shard."""
     return (one.shard, one.step) == (other.shard, other.step)

@@ -26,7 +26,7 @@ class ValidationState(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
 
-    #: Next step of shard 0 (with several parts: of the slowest shard), and version of θ, at the last validation.
+    #: The job's step and the version of θ at the last validation.
     step: int = 0
     version: int = 0
     #: Version and epoch of the validation with the best score; version 0 if there is none.
@@ -60,6 +60,7 @@ class ShardRecord(BaseModel):
     samples: int
     missed: int
     denominator: float | None = None
+    last_version: int = 0
 
 
 class EngineState(BaseModel):
@@ -71,7 +72,7 @@ class EngineState(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
 
     phase: Literal["train", "done", "stopped"]
-    #: Why the job has ended. In phase train: why it will end once the last θ is validated.
+    #: Why the job has ended. In phase train: why it will end once θ is scored.
     reason: str
     cause: Cause = ""
     version: int
@@ -80,8 +81,12 @@ class EngineState(BaseModel):
     total_steps: int
     #: Followers leave this field and the next ones at their defaults.
     finished_steps: int = 0
+    empty_pushes: int = 0
     samples: int = 0
+    #: The losses of the first and the last step, and that of the result; see `Engine`.
+    first_loss: float = 0.0
     loss: float = math.nan
+    final_loss: float | None = None
     #: Seconds of training, without the time between a crash and the restart; NaN if it never began.
     elapsed_s: float = math.nan
     staleness: dict[int, int] = {}

@@ -59,6 +59,11 @@ class Contents:
         """Return the indices that sort the rows by key, 8 bytes for each; None if they are sorted already."""
         return None if is_ascending(self.keys) else np.argsort(self.keys)
 
+    def by_key(self) -> Contents:
+        """Return the rows sorted by key; the same object if they are sorted already."""
+        order = self.order()
+        return self if order is None else self.select(order)
+
     def sorted_blocks(self, rows: int = 0) -> Iterator[Contents]:
         """Return the rows sorted by key, in blocks; for `rows` see `row_blocks`. The call itself does the sorting."""
         order = self.order()

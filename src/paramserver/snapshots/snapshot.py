@@ -90,7 +90,7 @@ class Snapshot:
 
     @property
     def finished_steps(self) -> int:
-        """Number of steps that all shards have finished; -1 before the first parameters."""
+        """Number of steps that the job has finished; -1 before the first parameters."""
         return -1 if self.engine is None or self.parameters is None else self.engine.finished_steps
 
     @property

@@ -82,7 +82,7 @@ class TrainingData:
         stats = encoding.stats
         classes: tuple[int, ...] | tuple[str, ...] = tuple(stats.names) or tuple(labels_of(stats))
         is_class = predicts_classes(job, stats)
-        notes = [*stats.notes, *filter(None, [single_label_warning(job, stats), _small_site_warning(job, stats)])]
+        notes = [*stats.notes, *filter(None, [single_label_warning(job, stats), _unequal_sites_warning(job, stats)])]
         if stats.left_out_rows:
             notes.append(left_out_note(job.data.missing, stats.left_out_rows))
         for name in sorted(_MISSING_VALUE_MARKERS.intersection(stats.names)):
@@ -197,8 +197,8 @@ def _many_categories_notes(job: Job, stats: pb.DatasetStats) -> list[str]:
     return notes
 
 
-def _small_site_warning(job: Job, stats: pb.DatasetStats) -> str:
-    """Warn if the rows of the smallest site count more than those of the largest."""
+def _unequal_sites_warning(job: Job, stats: pb.DatasetStats) -> str:
+    """Warn if the rows of some sites count more than those of others."""
     if not stats.sites or job.privacy is not None:
         return ""
     data = job.data
@@ -206,7 +206,13 @@ def _small_site_warning(job: Job, stats: pb.DatasetStats) -> str:
     small = min(stats.sites, key=lambda site: site.rows)
     large = max(stats.sites, key=lambda site: site.rows)
     factor = large.rows / small.rows
-    if train.mode != "sync":
+    if train.mode == "async" and not train.weighted and len(stats.sites) > 1:
+        return (
+            "in mode async, fast sites have more influence at first, and the slowest one trains alone at the end. All "
+            'sites also make equally many updates, whatever their size. If the sites differ, use mode="sync", or '
+            "weighted=True"
+        )
+    if train.mode != "sync" and not train.weighted:
         why = f'in mode {train.mode}, all sites make equally many updates. Use mode="sync"'
     elif train.is_robust:
         why = f'aggregate = {train.aggregate!r} treats all shards alike. Use aggregate="mean"'

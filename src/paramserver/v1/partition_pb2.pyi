@@ -217,16 +217,18 @@ class Bad(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., shard: _Optional[int] = ..., step: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Apply(_message.Message):
-    __slots__ = ("version", "step", "gradients", "squares")
+    __slots__ = ("version", "step", "gradients", "squares", "weight")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     GRADIENTS_FIELD_NUMBER: _ClassVar[int]
     SQUARES_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
     version: int
     step: int
     gradients: _containers.RepeatedCompositeFieldContainer[Counted]
     squares: float
-    def __init__(self, version: _Optional[int] = ..., step: _Optional[int] = ..., gradients: _Optional[_Iterable[_Union[Counted, _Mapping]]] = ..., squares: _Optional[float] = ...) -> None: ...
+    weight: float
+    def __init__(self, version: _Optional[int] = ..., step: _Optional[int] = ..., gradients: _Optional[_Iterable[_Union[Counted, _Mapping]]] = ..., squares: _Optional[float] = ..., weight: _Optional[float] = ...) -> None: ...
 
 class SumUp(_message.Message):
     __slots__ = ("apply",)

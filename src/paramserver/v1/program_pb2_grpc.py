@@ -64,7 +64,7 @@ class ProgramServiceServicer(object):
     """
 
     def OpenProgram(self, request, context):
-        """Creates the job with this name, or finds it, in one atomic decision. A request with more steps extends the job.
+        """Creates the job with this name, or finds it, in one atomic decision. More steps or updates extend the job.
         INVALID_ARGUMENT: the settings are invalid or differ from the job's, or the job has ended. NOT_FOUND: somebody else
         has to create or extend the job first.
         """

@@ -16,7 +16,7 @@ class Tensor(_message.Message):
     def __init__(self, shape: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[float]] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class CreateRequest(_message.Message):
-    __slots__ = ("name", "init", "workers", "rank", "steps", "mode", "learning_rate", "dtype", "settings_json", "finished_ok")
+    __slots__ = ("name", "init", "workers", "rank", "steps", "mode", "learning_rate", "dtype", "settings_json", "finished_ok", "updates", "weighted")
     class InitEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -34,6 +34,8 @@ class CreateRequest(_message.Message):
     DTYPE_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_JSON_FIELD_NUMBER: _ClassVar[int]
     FINISHED_OK_FIELD_NUMBER: _ClassVar[int]
+    UPDATES_FIELD_NUMBER: _ClassVar[int]
+    WEIGHTED_FIELD_NUMBER: _ClassVar[int]
     name: str
     init: _containers.MessageMap[str, Tensor]
     workers: int
@@ -44,7 +46,9 @@ class CreateRequest(_message.Message):
     dtype: str
     settings_json: str
     finished_ok: bool
-    def __init__(self, name: _Optional[str] = ..., init: _Optional[_Mapping[str, Tensor]] = ..., workers: _Optional[int] = ..., rank: _Optional[int] = ..., steps: _Optional[int] = ..., mode: _Optional[str] = ..., learning_rate: _Optional[float] = ..., dtype: _Optional[str] = ..., settings_json: _Optional[str] = ..., finished_ok: bool = ...) -> None: ...
+    updates: int
+    weighted: bool
+    def __init__(self, name: _Optional[str] = ..., init: _Optional[_Mapping[str, Tensor]] = ..., workers: _Optional[int] = ..., rank: _Optional[int] = ..., steps: _Optional[int] = ..., mode: _Optional[str] = ..., learning_rate: _Optional[float] = ..., dtype: _Optional[str] = ..., settings_json: _Optional[str] = ..., finished_ok: bool = ..., updates: _Optional[int] = ..., weighted: bool = ...) -> None: ...
 
 class CreateResponse(_message.Message):
     __slots__ = ()

@@ -51,7 +51,7 @@ class TrainRequest(_message.Message):
     def __init__(self, join: _Optional[_Union[Join, _Mapping]] = ..., pull: _Optional[_Union[PullWork, _Mapping]] = ..., shard_stats: _Optional[_Union[ShardStats, _Mapping]] = ..., initial: _Optional[_Union[Initial, _Mapping]] = ..., push: _Optional[_Union[Push, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., slot: _Optional[_Union[Slot, _Mapping]] = ..., pushes: _Optional[_Union[Pushes, _Mapping]] = ..., pull_rows: _Optional[_Union[PullRows, _Mapping]] = ..., push_rows: _Optional[_Union[PushRows, _Mapping]] = ..., move: _Optional[_Union[Move, _Mapping]] = ..., scores: _Optional[_Union[Scores, _Mapping]] = ..., progress: _Optional[_Union[_script_pb2.Progress, _Mapping]] = ..., connections: _Optional[_Union[_script_pb2.Connections, _Mapping]] = ..., peer: _Optional[_Union[_script_pb2.Peer, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class TrainResponse(_message.Message):
-    __slots__ = ("welcome", "job", "stats", "layout", "work", "refusal", "ended", "rows", "round", "moved", "acknowledged", "peer", "filler", "payload")
+    __slots__ = ("welcome", "job", "stats", "layout", "work", "refusal", "ended", "rows", "round", "moved", "acknowledged", "peer", "notice", "filler", "payload")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     JOB_FIELD_NUMBER: _ClassVar[int]
     STATS_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +64,7 @@ class TrainResponse(_message.Message):
     MOVED_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
+    NOTICE_FIELD_NUMBER: _ClassVar[int]
     FILLER_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
@@ -78,9 +79,10 @@ class TrainResponse(_message.Message):
     moved: Moved
     acknowledged: Acknowledged
     peer: _script_pb2.Peer
+    notice: Notice
     filler: bytes
     payload: bytes
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., job: _Optional[_Union[JobStarted, _Mapping]] = ..., stats: _Optional[_Union[_common_pb2.DatasetStats, _Mapping]] = ..., layout: _Optional[_Union[_common_pb2.Layout, _Mapping]] = ..., work: _Optional[_Union[Work, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., ended: _Optional[_Union[_common_pb2.JobEnded, _Mapping]] = ..., rows: _Optional[_Union[Rows, _Mapping]] = ..., round: _Optional[_Union[_script_pb2.Round, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., peer: _Optional[_Union[_script_pb2.Peer, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., job: _Optional[_Union[JobStarted, _Mapping]] = ..., stats: _Optional[_Union[_common_pb2.DatasetStats, _Mapping]] = ..., layout: _Optional[_Union[_common_pb2.Layout, _Mapping]] = ..., work: _Optional[_Union[Work, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., ended: _Optional[_Union[_common_pb2.JobEnded, _Mapping]] = ..., rows: _Optional[_Union[Rows, _Mapping]] = ..., round: _Optional[_Union[_script_pb2.Round, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., peer: _Optional[_Union[_script_pb2.Peer, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class ProbeRequest(_message.Message):
     __slots__ = ("payload",)
@@ -235,7 +237,7 @@ class Work(_message.Message):
     def __init__(self, version: _Optional[int] = ..., offset: _Optional[int] = ..., last: bool = ..., assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., heartbeat_s: _Optional[float] = ..., sums: bool = ..., is_change: bool = ..., number: _Optional[int] = ..., in_step: bool = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("kind", "shard", "term", "step")
+    __slots__ = ("kind", "shard", "term", "step", "best")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         KIND_UNSPECIFIED: _ClassVar[Assignment.Kind]
@@ -243,20 +245,24 @@ class Assignment(_message.Message):
         KIND_STATISTICS: _ClassVar[Assignment.Kind]
         KIND_INITIAL: _ClassVar[Assignment.Kind]
         KIND_VALIDATION: _ClassVar[Assignment.Kind]
+        KIND_LOSS: _ClassVar[Assignment.Kind]
     KIND_UNSPECIFIED: Assignment.Kind
     KIND_GRADIENT: Assignment.Kind
     KIND_STATISTICS: Assignment.Kind
     KIND_INITIAL: Assignment.Kind
     KIND_VALIDATION: Assignment.Kind
+    KIND_LOSS: Assignment.Kind
     KIND_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
+    BEST_FIELD_NUMBER: _ClassVar[int]
     kind: Assignment.Kind
     shard: int
     term: int
     step: int
-    def __init__(self, kind: _Optional[_Union[Assignment.Kind, str]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
+    best: int
+    def __init__(self, kind: _Optional[_Union[Assignment.Kind, str]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., best: _Optional[int] = ...) -> None: ...
 
 class ShardStats(_message.Message):
     __slots__ = ("shard", "term", "rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "source_rows", "categories", "names", "weight", "squared_weight", "counts", "source_version", "dates", "label_type", "label_is_column", "label_mean", "label_variance", "class_sizes", "label_summary")
@@ -404,7 +410,7 @@ class Addend(_message.Message):
     def __init__(self, term: _Optional[int] = ..., samples: _Optional[int] = ..., loss: _Optional[float] = ..., denominator: _Optional[float] = ..., rows: _Optional[int] = ...) -> None: ...
 
 class Scores(_message.Message):
-    __slots__ = ("shard", "term", "step", "version", "loss", "metrics", "validation", "test")
+    __slots__ = ("shard", "term", "step", "version", "loss", "metrics", "validation", "test", "training")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
@@ -413,6 +419,7 @@ class Scores(_message.Message):
     METRICS_FIELD_NUMBER: _ClassVar[int]
     VALIDATION_FIELD_NUMBER: _ClassVar[int]
     TEST_FIELD_NUMBER: _ClassVar[int]
+    TRAINING_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     step: int
@@ -421,7 +428,8 @@ class Scores(_message.Message):
     metrics: _containers.RepeatedCompositeFieldContainer[_common_pb2.Metric]
     validation: ScoreSums
     test: ScoreSums
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., loss: _Optional[float] = ..., metrics: _Optional[_Iterable[_Union[_common_pb2.Metric, _Mapping]]] = ..., validation: _Optional[_Union[ScoreSums, _Mapping]] = ..., test: _Optional[_Union[ScoreSums, _Mapping]] = ...) -> None: ...
+    training: ScoreSums
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., loss: _Optional[float] = ..., metrics: _Optional[_Iterable[_Union[_common_pb2.Metric, _Mapping]]] = ..., validation: _Optional[_Union[ScoreSums, _Mapping]] = ..., test: _Optional[_Union[ScoreSums, _Mapping]] = ..., training: _Optional[_Union[ScoreSums, _Mapping]] = ...) -> None: ...
 
 class ScoreSums(_message.Message):
     __slots__ = ("weight", "loss", "denominator", "totals", "class_weights", "correct", "positives", "negatives", "label_means", "label_m2", "left_out", "auc_error")
@@ -487,18 +495,24 @@ class ScoreSums(_message.Message):
     def __init__(self, weight: _Optional[float] = ..., loss: _Optional[float] = ..., denominator: _Optional[float] = ..., totals: _Optional[_Mapping[str, float]] = ..., class_weights: _Optional[_Mapping[int, float]] = ..., correct: _Optional[_Mapping[int, float]] = ..., positives: _Optional[_Mapping[int, float]] = ..., negatives: _Optional[_Mapping[int, float]] = ..., label_means: _Optional[_Iterable[float]] = ..., label_m2: _Optional[_Iterable[float]] = ..., left_out: _Optional[_Iterable[str]] = ..., auc_error: _Optional[float] = ...) -> None: ...
 
 class PullRows(_message.Message):
-    __slots__ = ("shard", "term", "step", "table", "number")
+    __slots__ = ("shard", "term", "step", "table", "number", "best", "offset", "count")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     TABLE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
+    BEST_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     step: int
     table: int
     number: int
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., table: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+    best: int
+    offset: int
+    count: int
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., table: _Optional[int] = ..., number: _Optional[int] = ..., best: _Optional[int] = ..., offset: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class Rows(_message.Message):
     __slots__ = ("number",)
@@ -609,3 +623,9 @@ class Acknowledged(_message.Message):
     term: int
     step: int
     def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
+
+class Notice(_message.Message):
+    __slots__ = ("text",)
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    text: str
+    def __init__(self, text: _Optional[str] = ...) -> None: ...

@@ -227,10 +227,10 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         self._is_trial = False
         self._created_at = time.monotonic()
         #: The number of steps that were finished before this process started.
-        self._start_step = min(training.controller.engine.clocks)
+        self._start_step = training.controller.engine.step
         #: When this process began to train.
         self._started_at = math.inf
-        #: Number and time of the first step that all shards have finished in this process.
+        #: Number and time of the first step that the job has finished in this process.
         self._first_step = 0, 0.0
         self._loop = loop
         self._task = loop.create_task(work)
@@ -270,7 +270,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         now = time.monotonic()
         engine = controller.engine
         store = controller.store
-        steps = min(controller.engine.clocks, default=0)
+        steps = engine.step
         if self._task.done() or not self._first_step[0] or store is None:
             return -math.inf
         last = likely_steps(controller.job, engine.total_steps, store.layout.size)
@@ -349,8 +349,8 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         now = time.monotonic()
         if engine.phase == "train" and now < self._started_at:
             self._started_at = now
-        if not self._first_step[0] and (steps := min(engine.clocks)) > self._start_step:
-            self._first_step = steps, now
+        if not self._first_step[0] and engine.step > self._start_step:
+            self._first_step = engine.step, now
         # Tick only for the job's time limit, not for other deadlines: a debugger may pause the worker for hours.
         if limit_s and training.controller.clock() >= engine.train_started + limit_s:
             training.tick()

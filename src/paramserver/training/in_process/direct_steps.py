@@ -113,7 +113,7 @@ class DirectSteps:
         computation = self._computation
         assert store is not None
         assert computation is not None
-        _, shard, term, step = assignment
+        shard, term, step = assignment.shard, assignment.term, assignment.step
         if not self._theta:
             readonly = store.theta.view()
             readonly.flags.writeable = False

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from paramserver.client.connection.status import Status
 from paramserver.client.connection.updates import Point, Validation
-from paramserver.server.engine.stopping import error_feedback_advice, learning_rate_setting
+from paramserver.server.engine.stopping import DIVERGED, error_feedback_advice, learning_rate_setting
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import how_to_set
 from paramserver.wire.job.length import CLICK_MODELS
@@ -23,9 +23,11 @@ def after_training(
     job: Job, status: Status, history: Sequence[Point], best: Validation | None, test_scores: Mapping[str, float]
 ) -> list[str]:
     """Return all warnings about a finished run."""
+    # The server itself warns of a large rise.
+    has_diverged = any(note.startswith(DIVERGED) for note in status.stats.notes)
     warnings = [
         not_converged(job, status),
-        loss_has_risen(job, status.stats, history),
+        "" if has_diverged else loss_has_risen(job, status.stats, history),
         worse_than_constant(job, best, test_scores),
         rows_removed(job, status),
     ]
@@ -52,7 +54,7 @@ def worse_than_constant(job: Job, best: Validation | None, test_scores: Mapping[
 
 def not_converged(job: Job, status: Status) -> str:
     """Warn if the search for the minimum ended at its last step."""
-    steps = min(status.clock, default=0)
+    steps = status.step
     if not job.optimizer.uses_line_search or status.cause != "steps":
         return ""
     return (

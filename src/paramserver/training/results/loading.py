@@ -220,7 +220,7 @@ def _from_server(server: Server, name: str, permission: Permission, adapt: Adapt
         status, theta, _ = client.result(name)
     access = permission.access(Path.cwd())
     job = Job.from_json(status.job_json).in_folder(access.base)
-    steps = min(status.clock)
+    steps = status.step
     if status.state != "done":
         which = "best parameters up to" if job.returns_best else "parameters at"
         log.warning("job %s is not done: these are its %s step %d of %d", status.name, which, steps, status.total_steps)

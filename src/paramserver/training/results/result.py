@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from paramserver.client.connection.updates import Point, Validation
 from paramserver.client.privacy import Privacy, describe_guarantee, privacy_of
-from paramserver.client.progress.words import format_seconds, scores_text
+from paramserver.client.progress.words import format_seconds, name_of_loss, scores_text
 from paramserver.models.model import Model
 from paramserver.tabular.linear_units import needs_unit_conversion
 from paramserver.tabular.saved_model import DATA_FILE, JOB_FILE, SCALING_FILE, read_saved
@@ -52,10 +52,12 @@ class Result:
         reason: why the job ended, in one sentence.
         theta: the parameters by name. If the job has validation data, those with the best validation score. For a
             PyTorch module, this is its whole `state_dict`. A built-in linear model's weights apply to unscaled data.
-        history: one named tuple for each step that all shards have finished, with the fields `step`, `version`,
-            `seconds`, `loss`, `samples` and `epoch`.
+        history: one named tuple for each step, with the fields `step`, `version`, `seconds`, `loss`, `samples` and
+            `epoch`. Outside `sync`, these losses come from recent pushes, and can be far below the loss of `theta`.
+        final_loss: the loss of `theta` on the training data, without penalties. It is computed if a job is done and
+            its mode is not `sync`, on a sample if the data is large. Otherwise None.
         metrics: metrics on the test data, with names that start with `test_`; empty if the job has no test data.
-        steps: number of steps that all shards have finished.
+        steps: number of steps that the job has finished.
         seconds: duration of training, without start-up and evaluation.
         theta_sha256: hash of the trained parameters, see `paramserver.wire.tensors.layout`.
         run: the run directory; None if the run left no files.
@@ -88,6 +90,7 @@ class Result:
     reason: str = ""
     theta: dict[str, NDArray[Any]] = field(default_factory=dict)
     history: list[Point] = field(default_factory=list)
+    final_loss: float | None = None
     metrics: dict[str, float] = field(default_factory=dict)
     steps: int = 0
     seconds: float = 0.0
@@ -107,8 +110,15 @@ class Result:
 
     @property
     def loss(self) -> float | None:
-        """The last training loss; None if no step was finished, or if the training was private."""
+        """The training loss: `final_loss`, or else that of the last step; None without steps, or with privacy."""
+        if self.final_loss is not None:
+            return self.final_loss
         return self.history[-1].loss if self.history and self.job.privacy is None else None
+
+    @property
+    def is_loss_recent(self) -> bool:
+        """Whether `loss` comes from recent pushes, because a job outside `sync` has ended without its `final_loss`."""
+        return self.final_loss is None and [self.job.train.mode, *self.modes.values()][-1] != "sync"
 
     @property
     def optimizer(self) -> str:
@@ -167,6 +177,7 @@ class Result:
             "steps": self.steps,
             "seconds": self.seconds,
             "loss": self.loss,
+            "final_loss": self.final_loss,
             "bytes_exchanged": self.bytes_exchanged,
             "gradient_counts": self.gradient_counts,
             "staleness": {str(updates): count for updates, count in self.staleness.items()},
@@ -189,7 +200,7 @@ class Result:
         count = len(self.gradient_counts)
         workers = "1 worker" if count == 1 else f"{count} workers"
         where = workers if count else "this process"
-        values = {} if self.loss is None else {"loss": self.loss}
+        values = {} if self.loss is None else {name_of_loss(self.is_loss_recent): self.loss}
         if self.best is not None:
             values |= {f"validation_{name}": value for name, value in self.best.scores.items()}
         scores = "".join(f", {name} {value:.6g}" for name, value in (values | self.metrics).items())
@@ -248,7 +259,7 @@ def _read_summary(run: Path, job: Job) -> Result:
     timeline, deaths = (
         read_trace((run / TRACE_FILE).read_text(encoding="utf-8")) if (run / TRACE_FILE).exists() else ([], [])
     )
-    summary_fields = "status", "cause", "reason", "metrics", "steps", "seconds", "theta_sha256"
+    summary_fields = "status", "cause", "reason", "final_loss", "metrics", "steps", "seconds", "theta_sha256"
     worker_fields = "gradient_counts", "bytes_exchanged", "platforms", "unrepeatable"
     return Result(
         **{name: summary[name] for name in (*summary_fields, *worker_fields)},
@@ -271,7 +282,7 @@ def _html(result: Result) -> str:
     if result.data is not None:
         rows["data"] = str(result.data)
     if result.loss is not None:
-        rows["training loss"] = f"{result.loss:.6g}"
+        rows["recent loss" if result.is_loss_recent else "training loss"] = f"{result.loss:.6g}"
     if result.privacy is not None:
         rows["privacy"] = ". ".join(describe_guarantee(result.privacy))
     if result.best is not None:

@@ -33,7 +33,7 @@ from paramserver.wire.job.optimizer_section import (
     OPTIMIZER_OPTIONS,
     OptimizerSection,
 )
-from paramserver.wire.job.schema import DataSection, Job
+from paramserver.wire.job.schema import LENGTH_KEYS, DataSection, Job, TrainSection
 from paramserver.wire.job.section import is_custom
 
 #: The defaults of optax that differ from ours. `paramserver.jax` uses them.
@@ -49,6 +49,9 @@ BATCH_SIZE: int = DataSection.default_of("batch_size")
 _MIN_MODULE_ROWS = 32
 #: Minimum average number of rows per shard and step with sites, so that each shard of a small site still gets a row.
 _MIN_SITE_ROWS = 8
+#: With `train.weighted`, the default learning rate is divided by this power of the number of shards. A slow shard's
+#: large updates can diverge at the usual rate. For other optimizers, no suitable rate is known.
+_WEIGHTED_RATE_EXPONENTS = {"sgd": 1.0, "adagrad": 0.5}
 
 
 def complete(job: Job, access: Access) -> Job:
@@ -91,6 +94,8 @@ def fill_in(
     data = sections["data"]
     optimizer = sections.setdefault("optimizer", {})
     data.setdefault("batch_of", "step")
+    has_own_length = any(sections.get("train", {}).get(key) is not None for key in (*LENGTH_KEYS, "min_steps"))
+    has_own_rate = "learning_rate" in optimizer
     use = solvers.choose_problem(sections, use, access.base, profile, earlier)
     if optimizer.get("name") == "lbfgs":
         # Every round uses all rows, and training ends at the minimum of the loss.
@@ -104,6 +109,8 @@ def fill_in(
     solvers.choose_steps(sections, use, profile.rows)
     _choose_optimizer(sections, use, custom)
     _add_averages(optimizer, getattr(custom, "averaged", ()))
+    if not has_own_rate:
+        _choose_weighting(sections, has_own_length)
 
 
 def fill_in_for_all_modes(sections: Sections, **arguments: Any) -> None:
@@ -111,6 +118,7 @@ def fill_in_for_all_modes(sections: Sections, **arguments: Any) -> None:
     train = sections.setdefault("train", {})
     mode = train.get("mode", "sync")
     train["mode"] = "async"
+    train.setdefault("weighted", False)
     fill_in(sections, **arguments)
     train["mode"] = mode
 
@@ -159,6 +167,27 @@ def _choose_optimizer(sections: Sections, use: str, custom: Any) -> None:
     if name == "adamw":
         # Without weight decay, AdamW would be Adam.
         optimizer.setdefault("weight_decay", ADAMW_DECAY)
+
+
+def _choose_weighting(sections: Sections, has_own_length: bool) -> None:
+    """Weight the gradients of sites in `async` where that is known to be safe, and lower a weighted job's rate.
+
+    Call this only if the learning rate is a default.
+    """
+    train = sections.get("train", {})
+    optimizer = sections["optimizer"]
+    exponent = _WEIGHTED_RATE_EXPONENTS.get(str(optimizer["name"]))
+    if exponent is None or train.get("mode") != "async":
+        return
+    if positive_or_zero(sections["data"].get("sites")) > 1 and not has_own_length:
+        # An invalid section is reported when the job is created.
+        with suppress(ValidationError):
+            groups = OptimizerSection.model_validate(optimizer).groups
+            if not (any(group.learning_rate for group in groups) or TrainSection(**train).why_not_weighted()):
+                train.setdefault("weighted", True)
+    if train.get("weighted") is True and (shards := positive_or_zero(sections["data"]["shards"])):
+        rate = optimizer.get("learning_rate", OptimizerSection.default_of("learning_rate"))
+        optimizer["learning_rate"] = rate / shards**exponent
 
 
 def _add_averages(optimizer: dict[str, Any], names: Collection[str]) -> None:

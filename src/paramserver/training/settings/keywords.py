@@ -20,8 +20,8 @@ class Settings(TypedDict, total=False):
     - Section `task`: start.
     - Section `data`: validate_every, label, shards, shard_weights, contiguous_shards, sites, batch_size, batch_of,
       standardize, standardize_label, hash, features, ignore, categories, max_categories, weight, class_weight, missing.
-    - Section `train`: mode, backup_workers, staleness, max_delay, staleness_scaling, reduce, aggregate, refuse_norm,
-      local_steps, local_update, local_learning_rate, epochs, steps, min_steps, seed, dtype.
+    - Section `train`: mode, backup_workers, staleness, max_delay, staleness_scaling, weighted, reduce, aggregate,
+      refuse_norm, local_steps, local_update, local_learning_rate, epochs, steps, updates, min_steps, seed, dtype.
     - Section `optimizer`: learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
       initial_accumulator, l1, l2, beta, curvature, clip_norm, schedule, warmup_steps, decay_steps, decay_rate,
       final_learning_rate, groups.
@@ -58,6 +58,7 @@ class Settings(TypedDict, total=False):
     staleness: int
     max_delay: int
     staleness_scaling: bool
+    weighted: bool
     reduce: Literal["mean", "sum"]
     aggregate: Literal["mean", "median"] | str | Aggregation | type[Aggregation]
     refuse_norm: float
@@ -66,6 +67,7 @@ class Settings(TypedDict, total=False):
     local_learning_rate: float | None
     epochs: float | None
     steps: int | None
+    updates: int | None
     min_steps: int
     seed: int
     dtype: Literal["float32", "float64"]

@@ -72,7 +72,9 @@ def schedule_of(job: Job, rows: Sequence[int]) -> StepSchedule:
 
 
 def total_steps(job: Job, rows: Sequence[int]) -> int:
-    """Return the number of steps per shard, given each shard's row count."""
+    """Return the number of steps of a job, given each shard's row count."""
+    if job.train.updates is not None:
+        return -(-job.train.updates // job.data.shards)
     if job.train.steps is not None:
         return job.train.steps
     if job.optimizer.uses_line_search and job.train.epochs is None:
@@ -83,6 +85,27 @@ def total_steps(job: Job, rows: Sequence[int]) -> int:
     else:
         batches = math.ceil(job.train.epochs * schedule.batches_per_epoch)
     return min(MAX_STEPS, math.ceil(batches / schedule.batches_per_step))
+
+
+def counts_updates(job: Job) -> bool:
+    """Return whether a step is any `data.shards` updates, so that fast shards make more of them than slow ones."""
+    train = job.train
+    return train.mode == "async" and (train.weighted or train.updates is not None or train.steps == MAX_STEPS)
+
+
+def finished_steps(job: Job, clocks: Sequence[int], empty_pushes: int) -> int:
+    """Return the number of steps that a job has finished. This is the only definition of a job's step.
+
+    Args:
+        job: the job, with its current policy.
+        clocks: the next step of each shard.
+        empty_pushes: how many of the shards' steps have made no update, because a program has pushed None.
+    """
+    if not counts_updates(job):
+        return min(clocks)
+    updates = sum(clocks) - empty_pushes
+    # The last step is shorter if `train.updates` is not a multiple of the shards.
+    return total_steps(job, ()) if updates == job.train.updates else updates // len(clocks)
 
 
 def steps_per_epoch(job: Job, rows: Sequence[int]) -> float:

@@ -7,6 +7,7 @@ from typing import Any
 
 from paramserver.wire.errors import JobError, TensorError, did_you_mean
 from paramserver.wire.job.identity import differences
+from paramserver.wire.job.length import counts_updates
 from paramserver.wire.job.optimizer_section import ADAMW_DECAY, DEFAULT_LEARNING_RATES
 from paramserver.wire.job.program_section import FIXED_SETTINGS, why_refused
 from paramserver.wire.job.schema import MAX_STEPS, SECTIONS, Job
@@ -27,6 +28,7 @@ _ALLOWED_KEYWORDS = [keyword for keyword, place in _JOB_KEYS.items() if not why_
 
 #: What other libraries call our keywords.
 _SYNONYMS = {"lr": "learning_rate", "world_size": "workers", "shards": "workers", "compression": "push"}
+_SYNONYMS |= {"pushes": "updates"}
 
 
 def program_job(
@@ -40,18 +42,20 @@ def program_job(
 
     Args:
         shapes: of the dense tensors, by name.
-        settings: keys of the job without their sections, such as `learning_rate`. Without `steps`, there is no limit.
+        settings: keys of the job without their sections, such as `learning_rate`. Without `steps` and `updates`, there
+            is no limit.
 
     Raises:
         RequestError: if a setting is unknown, invalid or needs a model, or a name or shape is not allowed.
     """
     sections: dict[str, Any] = {name: dict(FIXED_SETTINGS.get(name, {})) for name in SECTIONS}
     sections["data"]["shards"] = workers
-    sections["train"]["steps"] = MAX_STEPS
     sections["server"]["absent_s"] = 0.0
     for keyword, value in settings.items():
         section, key = _resolve_keyword(keyword)
         sections[section][key] = value
+    if sections["train"].get("steps") is None and sections["train"].get("updates") is None:
+        sections["train"]["steps"] = MAX_STEPS
     _add_optimizer_defaults(sections["optimizer"])
     sections["program"] = {
         "tensors": {name: list(shape) for name, shape in shapes.items()},
@@ -140,14 +144,12 @@ def _arguments_of(job: Job) -> dict[str, str]:
 
 def ranks_may_leave(job: Job) -> bool:
     """Return whether the job needs none of its ranks: no step waits for one, and none has steps to complete."""
-    return job.train.mode == "async" and job.train.steps == MAX_STEPS
+    return counts_updates(job) and not job.train.weighted
 
 
 def why_invalid_push(job: Job, samples: int, has_loss: bool) -> str:
     """Return why a program cannot push with this number of samples, or without a loss; empty if it can."""
     if not samples:
-        if job.train.mode != "sync":
-            return f"a step without a gradient needs mode 'sync', not {job.train.mode!r}: leave the loop instead"
         if job.train.is_robust:
             return f"a step without a gradient cannot be combined with aggregate = {job.train.aggregate!r}"
     elif not has_loss and (job.stop.target_loss is not None or job.optimizer.uses_line_search):

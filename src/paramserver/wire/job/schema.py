@@ -53,7 +53,7 @@ DEFAULT_STEPS = 200
 MAX_STEPS = 10**15
 
 #: The keys of the section `train` that say how long it trains.
-LENGTH_KEYS = ("epochs", "steps")
+LENGTH_KEYS = ("epochs", "steps", "updates")
 
 
 class TaskSection(Section):
@@ -243,12 +243,16 @@ class TrainSection(Section):
     mode: Annotated[Literal["sync", "async", "ssp"], *OR_CUSTOM] = "sync"
     #: `sync`: number of slowest shards that a step does not wait for. With `sites`, it counts sites.
     backup_workers: int = Field(default=0, ge=0)
-    #: `ssp`: how many steps a shard may be ahead of the slowest.
+    #: `ssp`: how many steps a shard may be ahead of the slowest. With `weighted`: fast shards wait once the next
+    #: gradient of another shard would get a weight of this plus 1.
     staleness: int = Field(default=3, ge=0)
     #: `async`, `ssp`: a gradient is computed again if θ had more updates than this since its pull; 0: no limit.
     max_delay: int = Field(default=0, ge=0)
     #: `async`, `ssp`: divide the learning rate by 1 + delay; with `ftrl`, the gradient.
     staleness_scaling: bool = False
+    #: Only in `async`: fast shards take more steps, and gradients are weighted so that all rows still count alike.
+    #: `steps` and `epochs` are then means over the shards. See docs/choosing.md#weighted-gradients.
+    weighted: bool = False
     #: `mean`: divide the summed gradient by the number of examples; `sum`: do not.
     reduce: Literal["mean", "sum"] = "mean"
     #: `sync`: how the gradients of a step are combined. For your own class, see docs/extending.md#aggregation.
@@ -265,6 +269,8 @@ class TrainSection(Section):
     epochs: float | None = Field(default=None, gt=0, le=10**9)
     #: Number of steps, instead of `epochs`.
     steps: int | None = Field(default=None, ge=1, le=MAX_STEPS)
+    #: Only for a program in `async`: number of updates from all workers together, instead of `steps`.
+    updates: int | None = Field(default=None, ge=1, le=MAX_STEPS)
     #: Without `epochs` and `steps`: the minimum number of steps. Above 200, it counts only up to 100 epochs.
     min_steps: int = Field(default=DEFAULT_STEPS, ge=1, le=MAX_STEPS)
     #: Decides batches and initial parameters.
@@ -274,9 +280,34 @@ class TrainSection(Section):
 
     @model_validator(mode="after")
     def _one_length(self) -> Self:
-        if self.epochs is not None and self.steps is not None:
-            raise ValueError(f"epochs = {self.epochs} and steps = {self.steps} are both set; give one of them")
+        given = [f"{key} = {value}" for key in LENGTH_KEYS if (value := getattr(self, key)) is not None]
+        if len(given) > 1:
+            raise ValueError(f"{given[0]} and {given[1]} are both set; give one of them")
         return self
+
+    @model_validator(mode="after")
+    def _async_fits(self) -> Self:
+        for is_set, key in ((self.updates, f"updates = {self.updates}"), (self.weighted, "weighted = true")):
+            if is_set and self.mode != "async":
+                raise ValueError(
+                    f"{key} needs mode = 'async', found {self.mode!r}: only there can fast shards take more steps than "
+                    f"slow ones. Use 'async', or start a job without {key.partition(' ')[0]}"
+                )
+        if self.weighted and (reason := self.why_not_weighted()):
+            raise ValueError(f"weighted = true cannot be combined with {reason}: leave out one of them")
+        return self
+
+    def why_not_weighted(self) -> str:
+        """Return a setting that `weighted` cannot be combined with, and the reason; empty if there is none."""
+        if self.local_steps > 1:
+            return f"local_steps = {self.local_steps}, because weighted local steps diverge"
+        if self.uses_local_steps:
+            return f"local_update = {self.local_update!r}, because weighted local steps diverge"
+        if self.staleness_scaling:
+            return "staleness_scaling = true, which would undo the weight of a slow shard"
+        if self.max_delay:
+            return f"max_delay = {self.max_delay}, which would refuse the gradients of a slow shard"
+        return ""
 
     @model_validator(mode="after")
     def _aggregate_fits(self) -> Self:
@@ -349,7 +380,7 @@ class ServerSection(Section):
     stuck_s: float = Field(default=60.0, ge=0.1)
     #: The job fails after this long without a worker that can take a shard or replace a stuck worker; 0: never.
     absent_s: float = Field(default=3600.0, ge=0)
-    #: `sync`: deal out shards by the measured speed of each worker and its link, or only by its number of processes.
+    #: Deal out shards by the measured speed of each worker and its link, or only by its number of processes.
     #: See docs/choosing.md#slow-workers.
     balance: Literal["speed", "processes"] = "speed"
     #: A worker gets no more work after this many invalid pushes.
@@ -508,6 +539,14 @@ class Job(Section):
         return bool(self.data.validation or (self.data.sites and self.data.test))
 
     @property
+    def has_final_loss(self) -> bool:
+        """Whether the job ends by scoring its result on the training data.
+
+        Outside `sync`, the losses of a step belong to different versions of θ, so their mean says little about any.
+        """
+        return self.train.mode != "sync" and self.program is None
+
+    @property
     def returns_best(self) -> bool:
         """Whether the result has the parameters with the best validation score, rather than the last.
 
@@ -536,6 +575,11 @@ class Job(Section):
     def _program_fits(self) -> Self:
         if self.program is not None:
             _check_program(self)
+        elif self.train.updates is not None:
+            raise ValueError(
+                f"train.updates = {self.train.updates} is only for programs that pull and push: give steps or epochs. "
+                "To let fast shards take more steps than slow ones, set weighted=True"
+            )
         return self
 
     @model_validator(mode="after")
@@ -754,8 +798,15 @@ def _check_program(job: Job) -> None:
     Raises:
         ValueError: with the key and the reason.
     """
-    if job.privacy is not None or job.script is not None or job.train.steps is None:
-        raise ValueError("the job of a program needs train.steps, and cannot have the sections privacy and script")
+    if job.privacy is not None or job.script is not None or not (job.train.steps or job.train.updates):
+        raise ValueError(
+            "the job of a program needs train.steps or train.updates, and cannot have the sections privacy and script"
+        )
+    if job.train.weighted and job.train.steps not in (None, MAX_STEPS):
+        raise ValueError(
+            f"weighted = true cannot be combined with steps = {job.train.steps}, because fast ranks take more steps "
+            f"than slow ones: give updates={job.train.steps * job.data.shards} instead"
+        )
     for name, section in SECTIONS.items():
         for key, value in getattr(job, name):
             expected = FIXED_SETTINGS.get(name, {}).get(key, section.default_of(key))
@@ -764,7 +815,7 @@ def _check_program(job: Job) -> None:
     if is_custom(job.wire.push):
         raise ValueError(f"push = {job.wire.push!r} is not built in: use 'bf16', 'int8' or 'int4' in a program")
     if job.optimizer.schedule == "cosine" and job.train.steps == MAX_STEPS:
-        raise ValueError("schedule = 'cosine' needs the number of steps")
+        raise ValueError("schedule = 'cosine' needs the number of steps or updates")
     if job.server.durability == "log" and job.train.mode == "sync":
         raise ValueError(
             "durability = 'log' needs mode 'async' or 'ssp'. In 'sync', gradients are not logged, because the workers "

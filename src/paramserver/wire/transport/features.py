@@ -37,8 +37,8 @@ CORE_KEYS = (
 _EXEMPT_KEYS = {
     "task": "",
     "data": "test validate_every",
-    "train": "mode backup_workers staleness max_delay staleness_scaling reduce aggregate refuse_norm "
-    "epochs steps min_steps local_learning_rate",
+    "train": "mode backup_workers staleness max_delay staleness_scaling weighted reduce aggregate refuse_norm "
+    "epochs steps updates min_steps local_learning_rate",
     "optimizer": "learning_rate momentum nesterov weight_decay beta1 beta2 epsilon rho initial_accumulator l1 l2 beta "
     "clip_norm schedule warmup_steps decay_steps decay_rate final_learning_rate groups",
     "wire": "exact_every",

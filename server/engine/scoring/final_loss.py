@@ -1,0 +1,65 @@
+"""The last work of a job that `has_final_loss`: every shard scores the resulting θ on its training rows.
+
+The model is already trained by then, so a shard that cannot be scored costs only a warning.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+import math
+
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.assignments import available_shards
+from paramserver.server.engine.events import Assignment, Effect, Kind
+from paramserver.server.engine.health.no_progress import waited_s
+from paramserver.server.engine.scoring.scoring_round import ScoringRound
+from paramserver.server.engine.view import TrainingView
+
+#: The job ends without its final loss if the missing shards have had no worker, or a late one, for this long.
+PATIENCE_S = 30.0
+
+_CONSEQUENCE = "so the reported loss is that of recent pushes, which can be far below the loss of the result"
+
+
+class FinalLoss:
+    """One scoring of the training data. `best_version` is that of the result if it is not the current θ, or else 0."""
+
+    def __init__(self, engine: TrainingView, best_version: int) -> None:
+        self._best_version = best_version
+        self.round = ScoringRound(range(len(engine.clocks)), engine.leases)
+        # Training is over, so the gradients that are still being computed will be refused.
+        self.round.begin(engine.version, may_change=False)
+
+    def assignments(self, engine: TrainingView, name: str, now: float) -> list[Assignment]:
+        """Return the shards that a worker scores next."""
+        leases = engine.leases
+        pending = self.round.pending_among(available_shards(engine, name, now))[: leases.workers[name].processes]
+        return [
+            Assignment(Kind.LOSS, shard, leases.shards[shard].term, engine.clocks[shard], self._best_version)
+            for shard in pending
+        ]
+
+    def is_over(self, engine: TrainingView, now: float) -> bool:
+        """Return whether all shards are scored, or the others are not worth waiting for."""
+        return all(waited_s(engine, shard, now) >= PATIENCE_S for shard in self.round.pending)
+
+    def result(self, engine: TrainingView, effects: list[Effect]) -> float | None:
+        """Return the mean loss over the rows of all shards, infinity if it is not finite; None if any are missing."""
+        if self.round.pending:
+            shard = min(self.round.pending)
+            site = engine.sites.name_of(shard)
+            who = f"site {site}" if site else f"the worker of shard {shard}"
+            effects.append(ev.Warn(f"{who} was away when the result was scored, {_CONSEQUENCE}"))
+            return None
+        parts = [scored.training for scored in self.round.received() if scored.training is not None]
+        denominator = sum(part.denominator for part in parts)
+        if not all(part.HasField("denominator") for part in parts) or not denominator > 0:
+            effects.append(ev.Warn(f"the result could not be scored on the training data, {_CONSEQUENCE}"))
+            return None
+        # Avoid `sum`: the last bits of its result depend on the Python version.
+        total = 0.0
+        for part in parts:
+            total += part.loss
+        loss = total / denominator
+        return loss if math.isfinite(loss) else math.inf
