@@ -396,6 +396,8 @@ class Controller:
                 if self.wal is not None:
                     # Pause logging until the next snapshot starts a new segment: a segment cannot mix policies.
                     self.wal.pause()
+            case ev.BeginFinalLoss():
+                self.timeline.record_job_end(self._now)
             case ev.End():
                 self._check_and_end(effect)
 

@@ -75,7 +75,7 @@ def _next_steps(engine: TrainingView, worker: WorkerState, available: Collection
     return [Assignment(Kind.GRADIENT, shard, shards[shard].term, clocks[shard]) for shard in ready]
 
 
-def grant(engine: TrainingView, name: str, work: Sequence[Assignment], now: float) -> Grant:
+def grant(engine: TrainingView, name: str, work: Sequence[Assignment], best_version: int, now: float) -> Grant:
     """Record in the leases that a worker begins this work, and return the answer to its pull."""
     shards = engine.leases.shards
     worker = engine.leases.workers[name]
@@ -90,4 +90,4 @@ def grant(engine: TrainingView, name: str, work: Sequence[Assignment], now: floa
         heartbeat_s = engine.deadlines.longest_heartbeat_s
     new_heartbeat_s = None if heartbeat_s == worker.heartbeat_s else heartbeat_s
     worker.heartbeat_s = heartbeat_s
-    return Grant(name, engine.version, tuple(work), new_heartbeat_s, engine.policy.allows_sums)
+    return Grant(name, engine.version, tuple(work), new_heartbeat_s, engine.policy.allows_sums, best_version)

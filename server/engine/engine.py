@@ -239,7 +239,7 @@ class Engine:
         if not work:
             # Block the worker by leaving its pull unanswered. `_give_work` retries after later events.
             return
-        effects.append(assignments.grant(self, name, work, now))
+        effects.append(assignments.grant(self, name, work, self._scorer.best_version_to_score, now))
 
     def _give_work(self, event: ev.Event, effects: list[Effect], now: float) -> None:
         """Lease out free shards, and answer the pulls that an event has unblocked."""
@@ -247,7 +247,6 @@ class Engine:
         self.slowest_clock = min(self.clocks)
         # Skip trading on a join: workers often join in bursts, and shards would move again after each one.
         may_trade = self.policy.allows_sums and self.phase != "initialise" and not isinstance(event, ev.Joined)
-        may_trade = may_trade and not self.is_finishing
         leases_changed = self._balance.redistribute(may_trade, effects, now)
         compares_all = self.policy.compares_all or self.weighting.is_on
         affects_all = leases_changed or self.slowest_clock != previous_slowest or compares_all
@@ -256,7 +255,9 @@ class Engine:
             self._end_if(verdict, effects, now)
             affects_all = affects_all or scoring_changed
         if self.is_finishing:
-            affects_all = self._end_if_scored(effects, now) or affects_all
+            affects_all = self._scorer.advance_final_loss(self, effects, now) or affects_all
+            if self._scorer.is_complete(self):
+                self._end("done", Ending(self.cause, self.reason), effects, now)
         if isinstance(event, _AFFECTS_ONLY_SENDER) and not affects_all:
             self._answer_pull(event.worker, effects, now)
         elif not self.ended:
@@ -318,9 +319,9 @@ class Engine:
                 self._end_if(failures.bar_worker(self, event, effects, now), effects, now)
             case ev.Measured(norm):
                 if ending := self._stop_rule.after_update(norm):
-                    self._finish_training(ending, effects)
+                    self._finish_training(ending, effects, now)
             case ev.SearchEnded(ending):
-                self._finish_training(ending, effects)
+                self._finish_training(ending, effects, now)
             case ev.PolicyChanged():
                 self._change_policy(event, effects)
             case ev.StopRequested(reason, cause):
@@ -351,9 +352,9 @@ class Engine:
 
     def _on_tick(self, effects: list[Effect], now: float) -> None:
         if now >= self._time_limit():
-            self._finish_training(out_of_time(self.job.stop.max_seconds), effects)
-            # A job that has nothing to score must not fail for want of a worker now.
-            return
+            self._finish_training(out_of_time(self.job.stop.max_seconds), effects, now)
+            if self.ended:
+                return
         for broken in failures.expire_leases(self, effects, now):
             self._fail(broken.reason, broken.kind, effects, now)
         if self.phase == "train" and not self.is_finishing:
@@ -443,7 +444,7 @@ class Engine:
         if ending is None and step >= self.total_steps:
             ending = all_complete(self.job, self.total_steps)
         if ending is not None:
-            self._finish_training(ending, effects)
+            self._finish_training(ending, effects, now)
         return True
 
     def _mean_loss(self) -> float:
@@ -461,18 +462,13 @@ class Engine:
             for shard in self.workers[name].shards:
                 self.shards[shard].loss = math.nan
 
-    def _finish_training(self, ending: Ending, effects: list[Effect]) -> None:
-        """End training. `_give_work` then ends the job, at once unless θ has yet to be scored."""
+    def _finish_training(self, ending: Ending, effects: list[Effect], now: float) -> None:
+        """End training. The job ends at once, unless θ has yet to be scored."""
         self._settle(effects)
         if not self.reason:
             self.cause, self.reason = ending
-
-    def _end_if_scored(self, effects: list[Effect], now: float) -> bool:
-        """End a job that `is_finishing` unless scores are missing. Return whether waiting workers may now have work."""
-        has_work, may_end = self._scorer.finish(self, effects, now)
-        if may_end:
+        if self._scorer.is_complete(self):
             self._end("done", Ending(self.cause, self.reason), effects, now)
-        return has_work
 
     def _settle(self, effects: list[Effect]) -> None:
         if line_search.must_settle(self):
@@ -484,7 +480,7 @@ class Engine:
         if isinstance(verdict, ev.Broken):
             self._fail(verdict.reason, verdict.kind, effects, now)
         elif verdict is not None:
-            self._finish_training(verdict, effects)
+            self._finish_training(verdict, effects, now)
 
     def _fail(self, reason: str, kind: str, effects: list[Effect], now: float) -> None:
         self.failure = kind

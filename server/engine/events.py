@@ -43,8 +43,6 @@ class Assignment(NamedTuple):
     shard: int
     term: int
     step: int
-    #: For `Kind.LOSS`: the version of the best θ, if that is to be scored instead of the current one; otherwise 0.
-    best: int = 0
 
 
 class GradientHeader(NamedTuple):
@@ -364,6 +362,8 @@ class Grant(NamedTuple):
     heartbeat_s: float | None = None
     #: The worker may add the gradients before it sends them.
     sums: bool = False
+    #: For `Kind.LOSS`: the version of the best θ, if that is to be scored instead of the current one; otherwise 0.
+    best_version: int = 0
 
 
 class Refuse(NamedTuple):
@@ -449,6 +449,10 @@ class SkipStats(NamedTuple):
     """The job has no data to describe, so its first θ comes next."""
 
 
+class BeginFinalLoss(NamedTuple):
+    """Training is over, and the steps in progress will not count. The job ends once its result is scored."""
+
+
 class End(NamedTuple):
     """The job is over: "done", "failed" or "stopped"."""
 
@@ -473,5 +477,6 @@ Effect = (
     | SwitchPolicy
     | CombineStats
     | SkipStats
+    | BeginFinalLoss
     | End
 )

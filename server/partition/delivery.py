@@ -46,13 +46,13 @@ def work_message(grant: ev.Grant, may_prefetch: bool) -> pb.TrainResponse:
     work.sums = grant.sums
     if grant.heartbeat_s is not None:
         work.heartbeat_s = grant.heartbeat_s
-    for kind, shard, term, step, best in grant.assignments:
+    for kind, shard, term, step in grant.assignments:
         assigned = work.assignments.add()
         assigned.kind = _KINDS[kind]
         assigned.shard = shard
         assigned.term = term
         assigned.step = step
-        assigned.best = best
+        assigned.best = grant.best_version
     return message
 
 

@@ -39,7 +39,7 @@ def suits_a_program(feature: Feature) -> bool:
 class ModelProgram:
     """A program that computes the gradients of a job's model, so it must end with the bits of that job."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, counts_updates: bool = False) -> None:
         controller, self._computation = initialise(job, ACCESS)
         assert controller.store is not None
         #: Guards the computation, which all workers share.
@@ -57,6 +57,8 @@ class ModelProgram:
             "tables": self._computation.tables,
         }
         del self.arguments["partitions"]
+        if counts_updates or job.train.weighted:
+            self.arguments["updates"] = self.arguments.pop("steps") * job.data.shards
         for group in self.arguments["groups"]:
             group["tensors"] = [self._names.get(name, name) for name in group["tensors"]]
 

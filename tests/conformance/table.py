@@ -37,6 +37,8 @@ class Feature(NamedTuple):
     recovers: bool = True
     #: Whether the staleness of gradients depends on timing.
     delays_vary: bool = False
+    #: Whether only programs have this feature. They get the job's steps as `updates`.
+    counts_updates: bool = False
 
 
 def rounds(name: str, **sections: Any) -> Feature:
@@ -107,6 +109,10 @@ WITH_RESIDUAL = {"exact_every": 3}
 AVERAGED = {"tensors": ["b0"], "average": True}
 #: θ is scored every other step. The last validation comes without a gradient.
 VALIDATED = {"validation": "tests.support.workloads.models:points", "validate_every": 2 / 3}
+
+WEIGHTED = {"mode": "async", "weighted": True}
+#: Shards of different sizes, whose gradients have different weights.
+UNEVEN = {"shard_weights": [1.0, 2.0, 4.0, 1.0], "batch_size": 0}
 
 FEATURES = [
     # Policies.
@@ -280,6 +286,28 @@ FEATURES = [
         data={"shards": 7},
         wire={"push": "int8"},
     )._replace(workers=3),
+    # Shards that share the steps.
+    in_order("weighted", train=WEIGHTED, data=UNEVEN, optimizer={"momentum": 0.5, "schedule": "cosine"}),
+    in_order(
+        "weighted-averaged-log",
+        train=WEIGHTED,
+        data=UNEVEN,
+        optimizer={"name": "adam", "clip_norm": 0.3, "groups": [AVERAGED]},
+        server={"durability": "log"},
+    ),
+    in_order("weighted-tables", task=WORDS["task"], data={**WORDS["data"], **UNEVEN}, train=WEIGHTED),
+    # Its best θ is not its last.
+    in_order(
+        "weighted-validated-tables",
+        task=WORDS["task"],
+        data={**WORDS["data"], **UNEVEN, "validation": WORDS["data"]["source"]},
+        train=WEIGHTED,
+        stop={"watch": "max loss"},
+    ),
+    in_turns("weighted-delays", 0, 0, 1, weighted=True),
+    in_order("updates", train={"mode": "async"}, optimizer={"schedule": "cosine"})._replace(counts_updates=True),
+    in_order("updates-log", train={"mode": "async"}, server={"durability": "log"})._replace(counts_updates=True),
+    in_order("updates-tables", **WORDS, train={"mode": "async"})._replace(counts_updates=True),
 ]
 
 #: Features that several servers refuse, with the message.

@@ -92,7 +92,12 @@ class Turns:
 
     def _is_next(self, shard: int) -> bool:
         engine = self._engine()
-        at_work = {s for s, clock in enumerate(engine.clocks) if clock < engine.total_steps}
+        if engine.reason:
+            # The job is over, and refuses the gradient.
+            return True
+        at_work = {
+            s for s, clock in enumerate(engine.clocks) if clock < engine.total_steps or engine.job.train.weighted
+        }
         while self._next not in at_work:
             self._taken += 1
         return shard == self._next and at_work <= self._waiting
@@ -108,8 +113,11 @@ def workers_of(feature: Feature) -> list[WorkerIdentity]:
 
 
 @functools.cache
-def reference(number: int) -> Outcome:
-    """Train with one worker, one for each site, or in turns, without sockets, files, partitions or kills."""
+def reference(number: int, is_program: bool = False) -> Outcome:
+    """Train with one worker, one for each site, or in turns, without sockets, files, partitions or kills.
+
+    With `is_program`, return the outcome for a program, which has no final loss and may count updates.
+    """
     feature = FEATURES[number]
     training = Training(make_job(feature, 1), ACCESS)
     turns, switches = Turns(feature.turns, lambda: training.controller.engine), dict(feature.switches)
@@ -141,8 +149,12 @@ def reference(number: int) -> Outcome:
         for v in controller.history.validations
     )
     assert bool(validations) == bool(controller.job.data.validation)
+    assert not engine.is_loss_recent
+    loss = controller.history.columns()["loss"][-1] if is_program else engine.loss
+    counts_updates = is_program and (feature.counts_updates or controller.job.train.weighted)
+    reason = f"all {engine.version} updates are complete" if counts_updates else engine.reason
     return Outcome(
-        *(engine.phase, engine.reason, engine.version, tuple(engine.clocks), engine.samples, engine.loss),
+        *(engine.phase, reason, engine.version, tuple(engine.clocks), engine.samples, loss),
         tuple(sorted(engine.staleness.items())),
         last_hash,
         validations,
@@ -185,6 +197,8 @@ class Faults:
 
 def cells() -> Iterator[pytest.param]:
     for number, feature in enumerate(FEATURES):
+        if feature.counts_updates:
+            continue
         for place, (transport, partitions) in enumerate(SETUPS):
             recovery = RECOVERIES[(number + place + place // 3) % 3] if feature.recovers else "undisturbed"
             victim = (number // 3 + place) % partitions
@@ -212,8 +226,8 @@ def test_every_cell_gives_the_bits_of_the_reference(
     assert_setup_was_used(loop, faults, transport)
 
 
-def assert_matches_reference(outcome: Outcome, number: int) -> None:
-    expected = reference(number)
+def assert_matches_reference(outcome: Outcome, number: int, is_program: bool = False) -> None:
+    expected = reference(number, is_program)
     if FEATURES[number].delays_vary:
         assert sum(count for _, count in outcome.staleness) == SHARDS * STEPS
         outcome = outcome._replace(staleness=expected.staleness)
@@ -230,13 +244,14 @@ def assert_setup_was_used(loop: OneLoop, faults: Faults, transport: str) -> None
 
 
 def program_cells() -> Iterator[pytest.param]:
-    usual = {"sync", "async-log", "tally-ssp", "adam", "lbfgs", "int8", "tables"}
+    usual = {"sync", "async-log", "tally-ssp", "adam", "lbfgs", "int8", "tables", "weighted", "updates-log"}
     for number, feature in enumerate(FEATURES):
         if not suits_a_program(feature):
             continue
-        for place, transport in enumerate(("grpc", "stream", "shm")):
+        # A feature that no job has meets every fault with every number of servers here.
+        for place, transport in enumerate(("grpc", "stream", "shm") * (3 if feature.counts_updates else 1)):
             partitions = 1 if feature.name in REFUSED else 1 + (number + place) % 3
-            recovery = RECOVERIES[(number // 3 + place) % 3] if feature.recovers else "undisturbed"
+            recovery = RECOVERIES[(number // 3 + place + place // 3) % 3] if feature.recovers else "undisturbed"
             # A single worker computes all shards, so it cannot have a rank.
             has_ranks = bool(feature.turns) or (feature.workers > 1 and (number + place) % 2 == 0)
             name = f"{feature.name}-{transport}-{partitions}-{recovery}-{'ranks' if has_ranks else 'no-ranks'}"
@@ -251,14 +266,14 @@ def test_a_program_gives_the_bits_of_the_reference(
 ) -> None:
     feature = FEATURES[number]
     job, faults = make_job(feature, 1), Faults(feature, recovery, number % partitions)
-    program, loop = ModelProgram(job), ProgramLoop(tmp_path, transport, partitions, faults)
+    program, loop = ModelProgram(job, feature.counts_updates), ProgramLoop(tmp_path, transport, partitions, faults)
     if feature.turns:
         faults.turns = Turns(feature.turns, lambda: loop.engine)
     ranks = range(job.data.shards) if has_ranks else [None] * feature.workers
     outcome = asyncio.run(loop.run(program.take_step, ranks, workers=job.data.shards, **program.arguments))
     assert theta_sha256(loop.theta) == outcome.theta_sha256 == outcome.best[1]
     digest = theta_sha256(program.with_model_names(loop.theta))
-    assert_matches_reference(outcome._replace(theta_sha256=digest, best=(outcome.best[0], digest)), number)
+    assert_matches_reference(outcome._replace(theta_sha256=digest, best=(outcome.best[0], digest)), number, True)
     assert_setup_was_used(loop, faults, transport)
 
 
@@ -272,7 +287,7 @@ def test_a_program_with_only_a_table_counts_every_push_once(
 ) -> None:
     def has_data(rank: int, step: int) -> bool:
         # No rank has data for step 3.
-        return mode != "sync" or step not in (rank, 3)
+        return step not in (rank, 3)
 
     def double_own_row(server: Connection, rank: int, step: int, meet_faults: Callable[[], None]) -> None:
         meet_faults()
@@ -330,7 +345,7 @@ def moves() -> Iterator[pytest.param]:
     usual = {"adam", "lbfgs", "tables-forgetting", "validated-overshooting", "validated-tables", "switched", "wide"}
     pairs = cycle([(1, 3), (3, 2), (2, 1), (2, 3), (1, 2), (3, 1), (2, 7)])
     for number, feature in enumerate(FEATURES):
-        if feature.recovers and feature.name not in REFUSED and not feature.delays_vary:
+        if feature.recovers and feature.name not in REFUSED and not (feature.delays_vary or feature.counts_updates):
             before, after = next(pairs)
             marks = () if feature.name in usual else pytest.mark.long
             yield pytest.param(number, before, after, id=f"{feature.name}-{before}-{after}", marks=marks)

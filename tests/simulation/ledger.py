@@ -7,7 +7,8 @@
 
 Some jobs also have a table with a row for each gradient, which is 1 once the gradient is in θ.
 
-The first three are integers, so they are exact in any order. With several servers, each part of θ is a separate ledger,
+The first three are integers, so they are exact in any order. In a weighted job, they are multiplied by the weight.
+With several servers, each part of θ is a separate ledger,
 so the servers' records of a gradient can be compared.
 """
 
@@ -27,7 +28,7 @@ from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.tensors.partitions import partition_of
-from paramserver.worker.scoring import RowRequest
+from paramserver.worker.scoring import RowRequest, Split
 from tests.support.oracles.tree_order import tree_sum
 
 CHAIN = 4
@@ -39,7 +40,13 @@ def options_of(job: Job) -> Mapping[str, Any]:
     """Return the options of a job's ledger. A program's job has no options, so its seed holds the job's number."""
     if job.program is None:
         return job.task.options
-    return {"number": job.train.seed, "steps": job.train.steps, "in_one": True, "rows": bool(job.program.tables)}
+    steps = job.train.steps or most_steps(job.train.updates or 0)
+    return {"number": job.train.seed, "steps": steps, "in_one": True, "rows": bool(job.program.tables)}
+
+
+def most_steps(updates: int) -> int:
+    """Return how many steps a ledger needs if one shard may make all updates, with empty steps in between."""
+    return 3 * updates // 2 + 2
 
 
 class Shape:
@@ -49,7 +56,10 @@ class Shape:
         options = options_of(job)
         self.number = int(options["number"])
         self.shards = job.data.shards
+        #: The most steps that a shard can take.
         self.steps = int(options["steps"])
+        #: The number of updates of a job whose shards share its steps; otherwise 0.
+        self.updates = job.train.updates or job.train.weighted * (job.train.steps or 0) * self.shards
         self.momentum = job.optimizer.momentum
         self.parts = job.server.partitions
         sizes = (self.shards, self.steps)
@@ -64,8 +74,9 @@ class Shape:
             else [(f"{part} {t.name}", t.shape) for part in range(self.parts) for t in self._ledger.tensors]
         )
         self.layout = Layout(whole, "float64")
-        # Only rounds allow steps without data, and a job with momentum is never switched to another mode.
-        self._has_gaps = job.program is not None and self.momentum > 0 and self.shards > 1
+        # The oracle follows steps without data only if the mode never changes, as with momentum or `updates`.
+        keeps_mode = self.momentum > 0 or (self.updates and not job.train.weighted)
+        self._has_gaps = job.program is not None and keeps_mode and self.shards > 1
 
     def has_data(self, shard: int, step: int) -> bool:
         """Return whether a step has a gradient. Otherwise its program pushes None."""
@@ -126,11 +137,11 @@ def check_rows(shape: Shape, theta: Array, tables: TableStore) -> str:
     """Check that a server's rows and its part of θ contain the same gradients. Return the mismatch, if any."""
     keys = np.arange(shape.shards * shape.steps)
     keys = keys[partition_of(keys, shape.parts) == tables.place.partition]
-    is_in_theta = shape.views(theta)["count"].ravel()[keys] != 0
+    is_in_theta = shape.views(theta)["count"].ravel()[keys]
     is_in_rows = tables.rows_of(0, keys)[:, 0]
     if shape.momentum:
         # With momentum, a row changes again when the next gradient reads it.
-        is_in_rows = is_in_rows != 0
+        is_in_rows, is_in_theta = is_in_rows != 0, is_in_theta != 0
     if np.array_equal(is_in_rows, is_in_theta):
         return ""
     return f"rows {is_in_rows.tolist()} of the keys {keys.tolist()} belong to gradients {is_in_theta.tolist()}"
@@ -214,11 +225,13 @@ class GradientComputation:
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, None]:
         return pb.ShardStats(shard=shard, rows=rows(shard, self.site), features=2, classes=3), None
 
-    def score(self, theta: dict[str, Array], key: HeldOut, shard: int, block: int | None) -> RowRequest | pb.Scores:
+    def score(self, theta: dict[str, Array], key: Split, shard: int, block: int | None) -> RowRequest | pb.Scores:
         """Score θ without real data. Site or part i has one row, whose loss is higher by 2 ** i."""
         if self.tables and block is None:
             return RowRequest(0, {"rows": key_of(self.shape, 0, np.arange(self.shape.steps))})
         loss = validation_loss(self.shape, self.shape.cut(self.shape.flat(theta)))
+        if key == "training":
+            return pb.Scores(training=pb.ScoreSums(loss=loss, denominator=1))
         if not self.job.data.sites and not self.divides_validation():
             return pb.Scores(loss=loss)
         part = self.site if self.job.data.sites else shard

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from tests.simulation.scenario import ALL, PROGRAMS, SITES, SUMS, Focus
+from tests.simulation.scenario import ALL, PROGRAMS, SITES, SUMS, UPDATES, WEIGHTED, Focus
 
 _CRASHES = ("kill server", *("kill server while it writes",) * 4)
 _POWER_CUTS = ("cut power", "cut power while it writes", "cut power while it writes")
@@ -52,6 +52,8 @@ RESTARTS = Focus(
     snapshot_every_s=(0.05, 0.2),
     unreliable=0.0,
 )
+#: The same in a weighted job.
+WEIGHTED_RESTARTS = replace(RESTARTS, modes=("async",), weighted=(True,), partitions=(1, 2))
 #: The job has validation data, and the server dies.
 VALIDATED = replace(CRASHES, modes=("sync",), validates=1.0)
 #: The machine loses power.
@@ -807,7 +809,7 @@ MUTATIONS = (
     Mutation(
         "end a validation without a site that is away",
         "server.engine.scoring.scoring_round:ScoringRound.is_complete",
-        "len(self._pending) > backups",
+        "len(self.pending) > backups",
         "not self._received",
         SITES_COME_AND_GO,
         seed=10,
@@ -860,9 +862,65 @@ MUTATIONS = (
     Mutation(
         "refuse the push of a rank without data",
         "server.engine.admission:_why_invalid",
-        "0 if engine.policy.has_rounds else 1",
-        "1",
+        "0 <= samples <= MAX_PROGRAM_SAMPLES",
+        "1 <= samples <= MAX_PROGRAM_SAMPLES",
         replace(PROGRAMS, modes=("sync",), momenta=(0.5,)),
+    ),
+    Mutation(
+        "drop the weight on a follower",
+        "server.follower.follower:read_apply",
+        "apply.weight",
+        "1.0",
+        WEIGHTED,
+    ),
+    Mutation(
+        "drop the weight when a follower replays its log",
+        "server.follower.command_runner:CommandRunner.restore_version",
+        "record.weight",
+        "1.0",
+        replace(WEIGHTED_RESTARTS, durabilities=("log",), snapshot_every_s=(4.0,)),
+    ),
+    Mutation(
+        "drop the weight of table rows",
+        "server.partition.embeddings.tablestore:TableStore.apply",
+        "staleness_factor * weight",
+        "staleness_factor",
+        replace(WEIGHTED, has_rows=1.0),
+    ),
+    Mutation(
+        "forget in a restart when each shard last pushed",
+        "server.engine.state:restored_shard",
+        '{"clock"}',
+        '{"clock", "last_version"}',
+        WEIGHTED_RESTARTS,
+    ),
+    Mutation(
+        "let fast shards run ahead of a silent one",
+        "server.engine.weighting:Weighting.may_start",
+        "self._first_due",
+        "math.inf",
+        replace(WEIGHTED, faults=("slow worker",), workers=(3, 5), shards=(3, 4), steps=(8,)),
+    ),
+    Mutation(
+        "count an empty push towards the updates",
+        "server.engine.engine:Engine._skip",
+        "self._empty_pushes += 1",
+        "pass",
+        replace(UPDATES, weighted=(False,)),
+    ),
+    Mutation(
+        "overlook the empty steps between two logged gradients",
+        "server.engine.engine:Engine._replay",
+        "self.clocks[header.shard] = header.step",
+        "pass",
+        replace(WEIGHTED_RESTARTS, ranks=(True,), weighted=(False,), durabilities=("log",), snapshot_every_s=(4.0,)),
+    ),
+    Mutation(
+        "report the loss of the last θ instead of the best",
+        "server.partition.delivery:work_message",
+        "grant.best_version",
+        "0",
+        replace(WEIGHTED, validates=1.0),
     ),
 )
 

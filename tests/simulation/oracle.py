@@ -108,6 +108,7 @@ class Oracle:
         #: Has any round closed without a shard?
         self._missed = False
         self._most_backups = job.train.backup_workers
+        self._most_staleness = job.train.staleness
         self.submitted = False
         self.promised_version = 0
         #: The last version that did not come from a round. Rounds are recomputed instead of logged.
@@ -163,6 +164,7 @@ class Oracle:
         """Record that a policy switch was requested."""
         self.undisturbed = False
         self._most_backups = max(self._most_backups, train.backup_workers if train.mode == "sync" else 0)
+        self._most_staleness = max(self._most_staleness, train.staleness)
         self._switches.append(Switch(train, now))
 
     def switched(self, train: TrainSection, now: float) -> None:
@@ -192,6 +194,9 @@ class Oracle:
         """Record that a program was told that its result, which has these clocks, is saved."""
         if not self.survives or self.corrupted:
             return
+        if self.shape.updates:
+            # Empty steps make no version.
+            clocks = tuple(n - (n > 0 and not self.shape.has_data(shard, n - 1)) for shard, n in enumerate(clocks))
         if clocks not in self.parts[0].clocks:
             raise self._broken(f"a program was told of a result with the clocks {clocks}, which the server lacks")
         self.promise_end(status, self.parts[0].clocks.index(clocks))
@@ -259,6 +264,8 @@ class Oracle:
         named = [(c.shard, c.step) for c in gradients]
         if version != part.version + 1:
             raise self._broken(f"version {version} follows {part.version}")
+        if self.shape.updates:
+            clocks = self._after_empty_step(clocks, named[0][0])
         for shard, step in named:
             if clocks[shard] != step:
                 raise self._broken(f"step {step} of shard {shard} counts, its clock is {clocks[shard]}")
@@ -293,6 +300,20 @@ class Oracle:
         if self.undisturbed:
             self._compare(number, after, version)
 
+    def _after_empty_step(self, clocks: tuple[int, ...], shard: int) -> tuple[int, ...]:
+        """Return the clocks once a shard has passed its next step, if that has no data and so makes no version."""
+        return tuple(clock + (s == shard and not self.shape.has_data(s, clock)) for s, clock in enumerate(clocks))
+
+    def _weight(self, part: Part, shard: int, version: int) -> float:
+        """Return the weight of a shard's gradient. The jobs reduce by sum, so all shards have the same share."""
+        if not self.job.train.weighted:
+            return 1.0
+        clocks = [each[shard] for each in part.clocks[:version]]
+        gap = version - clocks.index(clocks[-1])
+        if gap > (self._most_staleness + 2) * self.shape.shards:
+            raise self._broken(f"the others have not waited for shard {shard}, which has missed {gap} updates")
+        return 1 / self.shape.shards * gap
+
     def _check_sum(
         self,
         number: int,
@@ -308,7 +329,8 @@ class Oracle:
         """
         shape, part = self.shape, self.parts[number]
         velocity_before = part.velocities[part.version]
-        told = shape.views(before - after if not shape.momentum else self._unmoved(before, after, velocity_before))
+        weight = self._weight(part, named[0][0], version)
+        told = shape.views(self._unmoved(before, after, velocity_before, weight))
         gradients: list[Array | None] = [None] * shape.shards
         found = Provenance([], [])
         for shard, step in sorted(named):
@@ -330,7 +352,7 @@ class Oracle:
             found.by.append(by)
             found.at.append(at)
             gradients[shard] = header(shape, part.thetas[at], at, shard, step, by)
-        gradient = tree_sum(gradients)
+        gradient = tree_sum(gradients) * weight
         velocity = velocity_before * shape.momentum + gradient if shape.momentum else gradient
         if (before - velocity).tobytes() != after.tobytes():
             raise self._broken(f"version {version} is not version {version - 1} and the sum of {list(named)}")
@@ -362,9 +384,9 @@ class Oracle:
         if any(at < least for said in decision.told.values() for at, least in zip(said.at, first.at, strict=True)):
             raise self._broken(f"version {origin.version} has gradients computed at parts {decision.told}")
 
-    def _unmoved(self, before: Array, after: Array, velocity: Array) -> Array:
-        # The factors are powers of two, so the integers are recovered exactly.
-        gradient: Array = np.rint((before - after) - velocity * self.shape.momentum)
+    def _unmoved(self, before: Array, after: Array, velocity: Array, weight: float) -> Array:
+        # Rounding recovers the integers.
+        gradient: Array = np.rint(((before - after) - velocity * self.shape.momentum) / weight)
         return gradient
 
     def _compare(self, number: int, theta: Array, version: int) -> None:
@@ -416,6 +438,11 @@ class Oracle:
         if any(theta.tobytes() != part.thetas[best].tobytes() for part, theta in zip(self.parts, kept, strict=True)):
             raise self._broken(f"version {best} is the best, and another θ is kept")
 
+    def final_loss(self, loss: float, result: Sequence[Array]) -> None:
+        """Check the loss that a job reports for its result, which has these parts."""
+        if not math.isclose(loss, expected := validation_loss(self.shape, result)):
+            raise self._broken(f"the result has the loss {expected}, and the job reports {loss}")
+
     def ended(self, status: str, steps: Sequence[int], losses: Sequence[float]) -> None:
         """Check a finished job and its history."""
         if status != "done":
@@ -426,11 +453,14 @@ class Oracle:
                 # Without durability, the job does not wait for the last update.
                 continue
             clocks, count = part.clocks[final], self.shape.views(part.thetas[final])["count"]
-            if set(clocks) != {self.shape.steps}:
+            if self.shape.updates:
+                if (final, np.count_nonzero(count)) != (self.shape.updates,) * 2:
+                    raise self._broken(f"done at version {final} instead of {self.shape.updates}, with {count}")
+            elif set(clocks) != {self.shape.steps}:
                 raise self._broken(f"done at clocks {clocks}, every shard has {self.shape.steps} steps")
-            if not self.shape.momentum and not self._missed and not np.all(count == 1):
+            elif not self.shape.momentum and not self._missed and not np.all(count == 1):
                 raise self._broken(f"not every gradient counts once: {count}")
-        if list(steps) != list(range(1, self.shape.steps + 1)):
+        if list(steps) != list(range(1, (math.ceil(self.shape.updates / self.shape.shards) or self.shape.steps) + 1)):
             raise self._broken(f"the history has the steps {list(steps)}")
         if self.undisturbed and list(losses) != self._losses:
             raise self._broken(f"losses {list(losses)}, undisturbed {self._losses}")

@@ -70,6 +70,8 @@ class LedgerProgram:
             self._on_give_back(step.assignment)
             yield Ask.NEXT_STEP
             return
+        if not step.is_in_round and (shard + number) % 2:
+            yield Ask.THETA
         if self._computation.tables:
             for _ in range(self._rng.randrange(3)):
                 yield PullRows({"rows": np.unique(self._computation.keys(shard, number)["rows"])})

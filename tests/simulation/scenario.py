@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import NamedTuple
 
+from paramserver.wire.job.length import total_steps
 from paramserver.wire.job.program import program_job, settings_of
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import Table
@@ -85,6 +86,9 @@ class Focus:
     sites: tuple[int, ...] = ()
     #: If not empty, the jobs are those of programs, and one of these values says whether their workers have ranks.
     ranks: tuple[bool, ...] = ()
+    #: If not empty, the shards of an async job share its steps, and one of these values says whether it is weighted.
+    #: Only programs, which then have `updates`, can do so without weights.
+    weighted: tuple[bool, ...] = ()
 
 
 #: All scenarios.
@@ -132,9 +136,17 @@ PROGRAMS = Focus(
     partitions=(1, 1, 2, 3),
 )
 
+#: Weighted jobs, often on several servers.
+WEIGHTED = Focus(modes=("async",), weighted=(True,), partitions=(1, 2, 2, 3))
+
+#: Programs that end after a number of updates.
+UPDATES = replace(PROGRAMS, modes=("async",), weighted=(False, True), partitions=(1, 2, 2, 3))
+
 
 def focus_of(seed: int) -> Focus:
     """Return the default focus of a seed."""
+    if seed % 8 == 2:
+        return (WEIGHTED, UPDATES, replace(SITES, modes=("async",), weighted=(True,)), UPDATES)[seed // 8 % 4]
     return {0: PROGRAMS, 1: SUMS, 4: SUMS, 5: SPEEDS, 7: SITES}.get(seed % 8, ALL)
 
 
@@ -172,7 +184,8 @@ class Scenario:
         jobs = ", ".join(
             f"{_kind_of(j)}, {j.train.mode} (backup_workers {j.train.backup_workers}, staleness {j.train.staleness}, "
             f"max_delay {j.train.max_delay}), "
-            f"{j.data.sites} sites, {j.data.shards} shards, {j.train.steps} steps, "
+            f"{j.data.sites} sites, {j.data.shards} shards, {j.train.steps} steps, {j.train.updates} updates, "
+            f"{'weighted, ' * j.train.weighted}"
             f"momentum {j.optimizer.momentum}, "
             f"durability {j.server.durability}, lease {j.server.lease_s} s, snapshots every "
             f"{j.server.snapshot_every_s} s"
@@ -205,11 +218,11 @@ def draw(rng: Random, focus: Focus = ALL) -> Scenario:
     workers = sum(rng.choice(focus.workers) for _ in range(sites or 1))
     if focus.ranks:
         has_ranks = rng.choice(focus.ranks)
-        jobs = tuple(_as_program(job, has_ranks) for job in jobs)
+        jobs = tuple(_as_program(job, has_ranks, rng, focus) for job in jobs)
         workers = jobs[0].data.shards if has_ranks else workers
     latency_s, compute_s = rng.choice((0.0005, 0.01, 0.1)), rng.choice(focus.compute_s)
     # Between one and a few times the duration of the jobs without faults.
-    busy_s = sum((j.train.steps or 0) * (compute_s * j.data.shards / max(workers, 1) + 3 * latency_s) for j in jobs)
+    busy_s = sum(total_steps(j, ()) * (compute_s * j.data.shards / max(workers, 1) + 3 * latency_s) for j in jobs)
     calm_at = 8 * latency_s + 2 * compute_s + busy_s * rng.choice(focus.spread)
     faults = [
         Fault(
@@ -235,7 +248,7 @@ def draw(rng: Random, focus: Focus = ALL) -> Scenario:
     )
 
 
-def _as_program(job: Job, has_ranks: bool) -> Job:
+def _as_program(job: Job, has_ranks: bool, rng: Random, focus: Focus) -> Job:
     """Return the job of a program with the same ledger, and with those settings that a program can have."""
     shape = Shape(job)
     settings = settings_of(job) | {"seed": shape.number}
@@ -243,7 +256,12 @@ def _as_program(job: Job, has_ranks: bool) -> Job:
     if job.train.mode == "sync" and job.server.durability == "log":
         settings["durability"] = "snapshot"
     tables = {"rows": Table(1)} if job.task.options["rows"] else {}
-    return program_job({"ledger": (shape.layout.size,)}, tables, shape.shards, has_ranks, settings)
+    size = shape.layout.size
+    if job.train.weighted:
+        updates = shape.updates - rng.randrange(shape.shards)
+        settings |= {"steps": None, "updates": updates, "weighted": rng.choice(focus.weighted)}
+        size = Shape(program_job({"ledger": (1,)}, tables, shape.shards, has_ranks, settings)).layout.size
+    return program_job({"ledger": (size,)}, tables, shape.shards, has_ranks, settings)
 
 
 def draw_job(
@@ -256,6 +274,9 @@ def draw_job(
         train |= {"mode": "sync", "backup_workers": (sites or shards) - rng.randint(1, sites or shards)}
     if mode in ("ssp", "async"):
         train |= {"staleness": rng.choice((0, 1, 3)), "max_delay": rng.choice((0, 0, 1, 3))}
+    is_weighted = mode == "async" and bool(focus.weighted)
+    if is_weighted:
+        train |= {"weighted": True, "max_delay": 0}
     refuse_norm = 1e6 * (rng.random() < focus.asks)
     train["refuse_norm"] = refuse_norm if partitions == 1 else 0.0
     clip_norm = 1e6 * (rng.random() < focus.asks)
@@ -272,7 +293,7 @@ def draw_job(
                 "use": "ledger",
                 "options": {
                     "number": number,
-                    "steps": steps,
+                    "steps": steps * shards * (sites or 1) if is_weighted else steps,
                     "in_one": rng.random() < 0.3,
                     "rows": has_rows,
                     "divided": is_divided,

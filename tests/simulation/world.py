@@ -333,6 +333,8 @@ class World:
         assert self._jobs.controller is not None
         run = self._jobs.controller
         oracle = self.oracles[run.job_id]
+        if oracle.shape.updates and not oracle.shape.has_data(c.shard, c.step):
+            return
         version = oracle.version_with(c.shard, c.step)
         if run.job.server.durability == "log":
             self._promise_when_written(oracle, min(version, oracle.logged_version))
@@ -641,6 +643,8 @@ class World:
             oracle.ended(status.state, columns["step"].tolist(), columns["loss"].tolist())
             if run.job.data.validation and status.state == "done":
                 self._check_best(run, oracle)
+            elif run.job.has_final_loss and not run.engine.is_loss_recent and oracle.survives:
+                oracle.final_loss(run.engine.loss, [part.thetas[run.engine.version] for part in oracle.parts])
 
     def _check_best(self, run: Controller, oracle: Oracle) -> None:
         runs = [_current(host.jobs) for host in self.hosts]
@@ -652,6 +656,8 @@ class World:
         validations = [(each.version, each.loss) for each in run.history.validations]
         if len(kept) < len(stores):
             raise Violation(f"{len(kept)} of {len(stores)} servers keep the best θ")
+        if run.job.has_final_loss and not run.engine.is_loss_recent:
+            oracle.final_loss(run.engine.loss, kept)
         best = run.engine.validation.state.best_version
         if run.job.data.sites:
             oracle.validated_in_parts(validations, best, kept, run.engine.test_scores["loss"])
@@ -710,6 +716,8 @@ class World:
             "staleness": rng.randint(0, 2),
             "max_delay": rng.choice((0, 1, 3)),
         }
+        if oracle.shape.updates:
+            changes |= {"mode": "async", "max_delay": 0 if job.train.weighted else changes["max_delay"]}
         after = TrainSection(**{**job.train.model_dump(), **changes})
         oracle.switching(after, self.clock.now)
         try:
@@ -867,8 +875,9 @@ class _ObservedStore(Store):
         gradients: Sequence[GradientHeader],
         squares: float | None = None,
         noise: Any = None,
+        weight: float = 1.0,
     ) -> float | None:
-        norm = super().apply(version, step, gradients, squares, noise)
+        norm = super().apply(version, step, gradients, squares, noise, weight)
         jobs, gradients = self._host.jobs, [each for c in gradients for each in (c, *c.summed_with)]
         if (current := _current(jobs)) is None or current.store is not self:
             # The log is being replayed by a run that has no workers yet.

@@ -224,6 +224,10 @@ class Worker:
                 continue
             if assignment.kind == pb.Assignment.KIND_STATISTICS:
                 self._count_rows(assignment)
+            elif assignment.kind == pb.Assignment.KIND_LOSS:
+                # The format lets a worker decline.
+                lease = {"shard": assignment.shard, "term": assignment.term, "step": assignment.step}
+                self._send(scores=pb.Scores(**lease, version=work.version, training=pb.ScoreSums()))
             else:
                 self._initial(assignment)
             if pull:

@@ -26,7 +26,7 @@ class FinalLoss:
     """One scoring of the training data. `best_version` is that of the result if it is not the current θ, or else 0."""
 
     def __init__(self, engine: TrainingView, best_version: int) -> None:
-        self._best_version = best_version
+        self.best_version = best_version
         self.round = ScoringRound(range(len(engine.clocks)), engine.leases)
         # Training is over, so the gradients that are still being computed will be refused.
         self.round.begin(engine.version, may_change=False)
@@ -35,10 +35,7 @@ class FinalLoss:
         """Return the shards that a worker scores next."""
         leases = engine.leases
         pending = self.round.pending_among(available_shards(engine, name, now))[: leases.workers[name].processes]
-        return [
-            Assignment(Kind.LOSS, shard, leases.shards[shard].term, engine.clocks[shard], self._best_version)
-            for shard in pending
-        ]
+        return [Assignment(Kind.LOSS, shard, leases.shards[shard].term, engine.clocks[shard]) for shard in pending]
 
     def is_over(self, engine: TrainingView, now: float) -> bool:
         """Return whether all shards are scored, or the others are not worth waiting for."""

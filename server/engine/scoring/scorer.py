@@ -35,6 +35,7 @@ class Scorer:
         #: Set once the result is being scored on the training data.
         self._final: FinalLoss | None = None
         self.final_began_at = math.inf
+        self._is_final_over = False
         #: The job's step when the holder of shard 0 was last asked to score θ alone.
         self._asked_at_step = 0
 
@@ -42,6 +43,11 @@ class Scorer:
     def is_scoring_result(self) -> bool:
         """Whether only the final loss is missing."""
         return self._final is not None
+
+    @property
+    def best_version_to_score(self) -> int:
+        """See `Grant.best_version`."""
+        return 0 if self._final is None else self._final.best_version
 
     def add_assignments(self, engine: TrainingView, name: str, work: list[Assignment], now: float) -> None:
         """Put the scoring that is due in front of a worker's next work."""
@@ -70,25 +76,26 @@ class Scorer:
         self._asked_at_step = engine.step
         return [0]
 
-    def finish(self, engine: TrainingView, effects: list[Effect], now: float) -> tuple[bool, bool]:
-        """Advance a job that `is_finishing`: first the last θ is validated, and then the result gets its final loss.
+    def advance_final_loss(self, engine: TrainingView, effects: list[Effect], now: float) -> bool:
+        """Begin or end the final loss of a job that `is_finishing`. Return whether waiting workers now have work."""
+        if self._final is not None:
+            if self._final.is_over(engine, now):
+                self.final_loss = self._final.result(engine, effects)
+                self._is_final_over = True
+            return False
+        if not engine.job.has_final_loss or self._needs_validation(engine):
+            return False
+        best_version = self.validation.state.best_version
+        self._final = FinalLoss(engine, 0 if best_version == engine.version else best_version)
+        self.final_began_at = now
+        effects.append(ev.BeginFinalLoss())
+        return True
 
-        Returns:
-            Whether waiting workers may now have work, and whether the job may end.
-        """
-        if self._final is None:
-            if self._needs_validation(engine):
-                return False, False
-            if not engine.job.has_final_loss:
-                return False, True
-            best_version = self.validation.state.best_version
-            self._final = FinalLoss(engine, 0 if best_version == engine.version else best_version)
-            self.final_began_at = now
-            return True, False
-        if not self._final.is_over(engine, now):
-            return False, False
-        self.final_loss = self._final.result(engine, effects)
-        return False, True
+    def is_complete(self, engine: TrainingView) -> bool:
+        """Return whether a job that `is_finishing` has its last validation and its final loss, if it needs them."""
+        if self._final is not None:
+            return self._is_final_over
+        return not (engine.job.has_final_loss or self._needs_validation(engine))
 
     def _needs_validation(self, engine: TrainingView) -> bool:
         # After early stopping, the result is an earlier θ.

@@ -207,10 +207,10 @@ def _unequal_sites_warning(job: Job, stats: pb.DatasetStats) -> str:
     large = max(stats.sites, key=lambda site: site.rows)
     factor = large.rows / small.rows
     if train.mode == "async" and not train.weighted and len(stats.sites) > 1:
+        sizes = f", and {_describe_rows(small, large, factor)}" if factor > _MAX_ROW_WEIGHT_RATIO else ""
         return (
-            "in mode async, fast sites have more influence at first, and the slowest one trains alone at the end. All "
-            'sites also make equally many updates, whatever their size. If the sites differ, use mode="sync", or '
-            "weighted=True"
+            f"in mode async, the slowest site trains alone at the end{sizes}. If the sites differ, this makes the "
+            'model worse: use mode="sync", or weighted=True'
         )
     if train.mode != "sync" and not train.weighted:
         why = f'in mode {train.mode}, all sites make equally many updates. Use mode="sync"'
@@ -226,7 +226,11 @@ def _unequal_sites_warning(job: Job, stats: pb.DatasetStats) -> str:
         why = f"every step takes a row from each of its shards. Use batch_size={needed} or more"
     if factor <= _MAX_ROW_WEIGHT_RATIO:
         return ""
-    return f"a row of site {small.name} counts about {factor:,.1f} times as much as one of {large.name}: {why}"
+    return f"{_describe_rows(small, large, factor)}: {why}"
+
+
+def _describe_rows(small: pb.SiteSize, large: pb.SiteSize, factor: float) -> str:
+    return f"a row of site {small.name} counts about {factor:,.1f} times as much as one of {large.name}"
 
 
 def predicts_classes(job: Job, stats: pb.DatasetStats) -> bool:

@@ -37,6 +37,7 @@ def test_the_summary_has_every_documented_key_and_is_json(status: pb.StatusRespo
         "mode",
         "version",
         "clock",
+        "is_loss_recent",
         "workers",
         "shards",
         "waiting_for",
@@ -72,7 +73,7 @@ def test_the_summary_of_an_idle_server_says_that_there_is_no_job() -> None:
 
 
 def test_the_view_shows_job_workers_and_whom_the_barrier_waits_for(status: pb.StatusResponse) -> None:
-    status.seconds, earlier = 3, pb.StatusResponse(job_id="j1", seconds=1, clock=[3])
+    status.seconds, earlier = 3, pb.StatusResponse(job_id="j1", seconds=1, step=3)
     shown = text_of(render(View().after(Status(earlier)).after(Status(status))))
     for part in (
         "linear_regression · sync · 4 shards · job j1 · train",
@@ -215,7 +216,7 @@ def lines_of(updates: list[tuple[float, pb.StatusResponse]]) -> list[str]:
 
 
 def progress(step: int, state: str = "train") -> pb.StatusResponse:
-    return pb.StatusResponse(state=to_enum(pb.JobState, state), clock=[step], total_steps=1000, seconds=step / 1000)
+    return pb.StatusResponse(state=to_enum(pb.JobState, state), step=step, total_steps=1000, seconds=step / 1000)
 
 
 def test_a_fast_run_prints_its_state_changes_and_not_every_tenth() -> None:
@@ -290,5 +291,5 @@ def test_idle_workers_are_reported_with_the_setting_that_would_use_them() -> Non
 def test_no_time_left_is_shown_for_an_optimizer_that_stops_by_itself(status: pb.StatusResponse) -> None:
     status.seconds = 3
     status.job_json = '{"optimizer": {"name": "lbfgs"}}'
-    view = View().after(Status(pb.StatusResponse(job_id="j1", seconds=1, clock=[3]))).after(Status(status))
+    view = View().after(Status(pb.StatusResponse(job_id="j1", seconds=1, step=3))).after(Status(status))
     assert (view.steps_per_s, view.left_s) == (2, 0)

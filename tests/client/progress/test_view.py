@@ -46,7 +46,7 @@ def test_the_slowest_come_first_and_similar_workers_keep_their_places() -> None:
 
 
 def test_the_speed_is_known_even_if_a_step_takes_longer_than_the_window() -> None:
-    answers = [status(clock=[second // 20], seconds=second) for second in range(1, 201)]
+    answers = [status(step=second // 20, seconds=second) for second in range(1, 201)]
     assert seen(*answers).steps_per_s == pytest.approx(1 / 20, rel=0.1)
 
 
@@ -55,22 +55,22 @@ def test_the_speed_is_that_of_the_last_seconds_however_often_the_status_comes(pe
     times = [number / per_second for number in range(60 * per_second)]
     # 1000 steps a second until second 50, then 300.
     steps = [round(1000 * min(second, 50) + 300 * max(0, second - 50)) for second in times]
-    view = seen(*(status(seconds=second, clock=[step]) for second, step in zip(times, steps, strict=True)))
+    view = seen(*(status(seconds=second, step=step) for second, step in zip(times, steps, strict=True)))
     assert view.steps_per_s == pytest.approx(300)
-    assert 240 < view.after(status(seconds=times[-1] + 1, clock=steps[-1:])).steps_per_s < 260
-    assert view.after(status(job_id="next", seconds=70, clock=[10**6])).steps_per_s == 0
+    assert 240 < view.after(status(seconds=times[-1] + 1, step=steps[-1])).steps_per_s < 260
+    assert view.after(status(job_id="next", seconds=70, step=10**6)).steps_per_s == 0
 
 
 def test_the_speed_is_never_negative_when_a_server_continues_from_its_snapshot() -> None:
-    view = seen(*(status(seconds=seconds, clock=[step]) for seconds, step in ((8, 800), (9, 900), (11, 850))))
+    view = seen(*(status(seconds=seconds, step=step) for seconds, step in ((8, 800), (9, 900), (11, 850))))
     assert view.steps_per_s == 0
-    assert view.after(status(seconds=12, clock=[950])).steps_per_s == pytest.approx(100)
+    assert view.after(status(seconds=12, step=950)).steps_per_s == pytest.approx(100)
 
 
 @pytest.mark.parametrize(("limit_s", "share", "left_s"), [(0, 0.1, 90), (200, 0.1, 90), (25, 0.4, 15)])
 def test_a_job_ends_with_its_last_step_or_its_time_limit(limit_s: int, share: float, left_s: float) -> None:
     job = f'{{"stop": {{"max_seconds": {limit_s}}}}}'
-    view = seen(status(seconds=0, clock=[0]), status(job_json=job))
+    view = seen(status(seconds=0, step=0), status(job_json=job))
     assert (view.share_done, view.left_s) == pytest.approx((share, left_s))
 
 
@@ -94,7 +94,7 @@ def test_the_terminal_the_plain_lines_and_the_dashboard_show_the_same_numbers() 
         """Both workers computed all the time for an hour. Since then, `a` waits for 60 % of its time."""
         a = worker("a", 3600 + 0.4 * second, 0, 0.6 * second, pushes=9000 + 25 * second)
         b = worker("b", 3600 + second, 0, 0, pushes=9000 + 25 * second)
-        numbers = {"seconds": 3600 + second, "clock": [9000 + 25 * second], "total_steps": 10_000, "loss": 0.125}
+        numbers = {"seconds": 3600 + second, "step": 9000 + 25 * second, "total_steps": 10_000, "loss": 0.125}
         return status(a, b, bottleneck="worker b", **numbers)
 
     statuses = [*map(after, range(11))]

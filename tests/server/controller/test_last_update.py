@@ -10,6 +10,8 @@ import numpy as np
 import pytest
 
 from paramserver.models.loading.access import Access
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.scoring import final_loss
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.store import Store
 from paramserver.server.storage.state_directory import StateDirectory
@@ -79,7 +81,7 @@ class Logged(wal.Logged):
         self.checkpointer.save_if_due()
 
 
-def test_a_restarted_server_detects_the_overflow_again(tmp_path: Path) -> None:
+def test_a_restarted_server_detects_the_overflow_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     logged = job(mode="async").model_copy(update={"server": ServerSection(durability="log")})
     training = Logged(tmp_path, logged).finish(overflows_in_last_step(0))
     assert training.controller.engine.phase == "failed"
@@ -88,6 +90,10 @@ def test_a_restarted_server_detects_the_overflow_again(tmp_path: Path) -> None:
         directory = StateDirectory(tmp_path)
         jobs = JobManager(directory)
         assert jobs.controller is not None
+        # No worker returns for the final loss.
+        monkeypatch.setattr(final_loss, "PATIENCE_S", 0.0)
+        for _ in range(2):
+            jobs.controller.feed(ev.Tick())
         reason = f"{jobs.controller.engine.phase}: {jobs.controller.engine.reason}"
         await jobs.close()
         directory.close()

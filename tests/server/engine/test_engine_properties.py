@@ -22,6 +22,7 @@ from paramserver.server.engine.events import Assignment, Code, GradientHeader, K
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
 from tests.support.oracles.tree_order import tree_sum
+from tests.support.server.engine import training_loss
 
 LEASE_S = 10.0
 STUCK_S = 20.0
@@ -110,6 +111,9 @@ class Naive:
         self.asked: set[str] = set()
         self.last_lease: dict[int, tuple[int, str]] = {}
         self.revoked: set[tuple[int, int]] = set()
+        #: Whether the final loss has begun, and the shards that have sent theirs.
+        self.is_scoring = False
+        self.scored: set[int] = set()
 
     @property
     def training(self) -> bool:
@@ -145,6 +149,10 @@ class Naive:
     def allows_sums(self) -> bool:
         return self.policy.mode == "sync" and not self.policy.backup_workers
 
+    @property
+    def allows_moves(self) -> bool:
+        return self.allows_sums or self.policy.mode != "sync"
+
     def must_count(self, c: GradientHeader) -> bool:
         """A sum counts if it is allowed, and each of its gradients would count."""
         is_allowed = not c.summed_with or (
@@ -157,6 +165,7 @@ class Naive:
         ticket = self.open.get(c.shard)
         return (
             self.training
+            and self.slowest() < self.total
             and c.worker not in self.failed
             and ticket is not None
             and ticket.worker == c.worker
@@ -314,7 +323,8 @@ class EngineMachine(RuleBasedStateMachine):
         elif c.worker in model.failed or (c.shard, c.term) in model.revoked:
             assert refusal.code is Code.FENCED
         else:
-            assert refusal.code in (Code.FENCED, Code.GAP, Code.STALE, Code.INVALID)
+            late = [Code.SUPERSEDED] if model.slowest() == model.total else []
+            assert refusal.code in (Code.FENCED, Code.GAP, Code.STALE, Code.INVALID, *late)
         if refusal.code is Code.STALE and not c.summed_with:
             assert c.shard in model.recalled or model.version - c.version > model.policy.max_delay > 0
         # An invalid push uses up only the assignment of its sender.
@@ -363,7 +373,7 @@ class EngineMachine(RuleBasedStateMachine):
                     model.stuck.add(worker)
                 if "the others can do" in reason:
                     assert isinstance(event, ev.Tick)
-                    assert model.allows_sums
+                    assert model.allows_moves
                     assert worker not in model.asked
                     assert model.connected[worker] is None
                     assert self.now - model.owes_since[worker] > 1
@@ -373,8 +383,11 @@ class EngineMachine(RuleBasedStateMachine):
                 if ticket is not None and ticket.worker == worker:
                     del model.open[shard]
             case ev.Rebalanced():
-                assert model.allows_sums
+                assert model.allows_moves
                 self.is_dealt_by_speed = True
+            case ev.BeginFinalLoss():
+                assert (model.policy.mode != "sync", model.slowest()) == (True, model.total)
+                model.is_scoring = True
             case ev.CombineStats():
                 assert len(model.rows) == model.shards
             case ev.End(status, reason):
@@ -383,11 +396,17 @@ class EngineMachine(RuleBasedStateMachine):
                 model.over = status
                 if status == "done":
                     assert model.slowest() == model.total
+                    assert model.is_scoring == (model.policy.mode != "sync") or model.switched
+                    assert self.engine.is_loss_recent or not model.is_scoring or model.switched or self.is_all_scored
                 elif status == "failed":
                     assert model.failed
                     assert not model.usable() or model.is_hopeless()
             case _:
                 pass
+
+    @property
+    def is_all_scored(self) -> bool:
+        return len(self.model.scored) == self.model.shards
 
     def check_assignment(self, worker: str, version: int, assignment: Assignment) -> None:
         model = self.model
@@ -403,6 +422,9 @@ class EngineMachine(RuleBasedStateMachine):
             assert model.initialised
             assert step < model.total
             assert model.ahead_allowed(shard), f"step {step} of shard {shard}, slowest {model.slowest()}"
+        elif kind is Kind.LOSS:
+            assert model.is_scoring
+            assert shard not in model.scored
         else:
             assert step == 0
             assert not model.initialised
@@ -506,12 +528,16 @@ class EngineMachine(RuleBasedStateMachine):
             gradients = gradients[count:]
 
     def carry_out(self, ticket: Ticket) -> None:
-        worker, _, (kind, shard, term, _) = ticket
+        worker, version, (kind, shard, term, step) = ticket
         model = self.model
         self.hear(worker)
         holds = model.open.get(shard) == ticket
         if kind is Kind.GRADIENT:
             self.push(self.header(ticket))
+        elif kind is Kind.LOSS:
+            if holds and shard not in model.recalled:
+                model.scored.add(shard)
+            self.feed(training_loss(worker, shard, term, step, version))
         elif kind is Kind.STATISTICS:
             describing = len(model.rows) < model.shards and not model.over
             if holds:
@@ -747,7 +773,9 @@ class EngineMachine(RuleBasedStateMachine):
             for shard in self.engine.workers[worker].shards:
                 if shard in model.open:
                     continue
-                if model.initialised:
+                if model.is_scoring:
+                    assert shard in model.scored
+                elif model.initialised:
                     assert model.clock(shard) >= model.total or not model.ahead_allowed(shard)
                 elif len(model.rows) < model.shards:
                     assert shard in model.rows
@@ -791,7 +819,7 @@ class EngineMachine(RuleBasedStateMachine):
         for worker in list(self.model.connected):
             self.leave(worker)
         self.join("w0", None)
-        for _ in range(2 * self.model.shards * self.model.total + 2 * self.model.shards + 20):
+        for _ in range(2 * self.model.shards * self.model.total + 4 * self.model.shards + 20):
             if self.model.over:
                 break
             self.one_honest_round()

@@ -209,10 +209,10 @@ def test_after_a_restore_the_clock_continues() -> None:
     again.feed(ev.Joined("b"))
     again.now = again.engine.train_started + 990
     again.feed(ev.Tick())
-    assert again.engine.phase == "train"
+    assert (again.engine.phase, again.engine.cause) == ("train", "")
     again.now = again.engine.train_started + 1000
     again.feed(ev.Tick())
-    assert again.engine.phase == "done"
+    assert again.engine.cause == "time"
 
 
 def test_before_the_first_theta_and_after_a_failure_there_is_nothing_to_restore() -> None:

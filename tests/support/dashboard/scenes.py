@@ -21,7 +21,14 @@ def worker(name: str, computing: float = 9, transfer: float = 0.5, waiting: floa
 def status(*workers: Any, mode: str = "sync", **fields: Any) -> Status:
     """Return the status of a job at step 100 of 1000."""
     job = f'{{"task": {{"use": "mlp"}}, "train": {{"mode": "{mode}"}}}}'
-    usual = {"job_id": "j", "job_json": job, "state": pb.JOB_STATE_TRAIN, "clock": [100], "total_steps": 1000}
+    usual = {
+        "job_id": "j",
+        "job_json": job,
+        "state": pb.JOB_STATE_TRAIN,
+        "clock": [100],
+        "step": 100,
+        "total_steps": 1000,
+    }
     return Status(pb.StatusResponse(**usual | {"version": 100, "seconds": 10.0, "workers": workers} | fields))
 
 

@@ -77,6 +77,10 @@ def stream(address: str, name: str, journal: Journal) -> None:
                     elif a.kind == pb.Assignment.KIND_INITIAL:
                         tensors = [pb.Tensor(name="sum", shape=[size])]
                         send(np.zeros(size).tobytes(), initial=pb.Initial(shard=0, term=a.term, tensors=tensors))
+                    elif a.kind == pb.Assignment.KIND_LOSS:
+                        lease = {"shard": a.shard, "term": a.term, "step": a.step}
+                        sums = pb.ScoreSums(loss=10.0, denominator=10.0)
+                        send(scores=pb.Scores(**lease, version=message.work.version, training=sums))
                     else:
                         Gate(Path()).wait(a.step)
                         value = chance.randrange(1, 2**40)

@@ -61,7 +61,20 @@ class RawWorker:
 
     def until(self, kind: str) -> pb.TrainResponse:
         """Return the next message of this kind, skipping others."""
-        return next(message for message in self.messages() if message.WhichOneof("kind") == kind)
+        for message in self.messages():
+            if message.WhichOneof("kind") == kind:
+                return message
+            self._answer_final_loss(message.work)
+        raise AssertionError("the stream ended")
+
+    def _answer_final_loss(self, work: pb.Work) -> None:
+        if losses := [each for each in work.assignments if each.kind == pb.Assignment.KIND_LOSS]:
+            for a in losses:
+                sums = pb.ScoreSums(loss=10.0, denominator=10.0)
+                self.send(
+                    scores=pb.Scores(shard=a.shard, term=a.term, step=a.step, version=work.version, training=sums)
+                )
+            self.pull()
 
     def status_code(self) -> tuple[grpc.StatusCode, str]:
         """Wait for the end of the stream and return how it ended."""

@@ -7,12 +7,18 @@ from typing import Any
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, GradientHeader, Kind
+from paramserver.v1.paramserver_pb2 import ScoreSums
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
 
 LEASE_S = 10.0
 ROWS = 8
 START = 100.0
+
+
+def training_loss(worker: str, shard: int, term: int, step: int, version: int, loss: float = 1.0) -> ev.Scored:
+    """Return a worker's answer to `Kind.LOSS`."""
+    return ev.Scored(worker, shard, term, step, version, 0.0, training=ScoreSums(loss=loss * ROWS, denominator=ROWS))
 
 
 class Cluster:
@@ -80,6 +86,8 @@ class Cluster:
                 case Kind.GRADIENT:
                     header = GradientHeader(worker, shard, term, step, version, samples, loss)
                     effects += self.feed(ev.Pushed((header,)))
+                case Kind.LOSS:
+                    effects += self.feed(training_loss(worker, shard, term, step, version, loss))
         return effects + self.feed(ev.Pulled(worker))
 
     def to_training(self) -> None:

@@ -88,6 +88,7 @@ def status(job: Job) -> pb.StatusResponse:
         state=pb.JOB_STATE_TRAIN,
         version=7,
         clock=[7, 8, 7, 8],
+        step=7,
         total_steps=20,
         workers=[
             pb.WorkerStatus(

@@ -9,6 +9,7 @@ from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, GradientHeader, Kind
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
+from tests.support.server.engine import training_loss
 
 ROWS = 8
 START = 100.0
@@ -60,6 +61,8 @@ class Training:
                 event = ev.Initialised(worker, shard, term)
             case Kind.VALIDATION:
                 event = self.scored(worker, self.losses.pop(0))
+            case Kind.LOSS:
+                event = training_loss(worker, shard, term, step, version)
             case Kind.GRADIENT:
                 event = ev.Pushed((GradientHeader(worker, shard, term, step, version, 1, 1.0),))
         del assignments[0]

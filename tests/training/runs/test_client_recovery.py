@@ -51,7 +51,7 @@ def watch_reply(state: str, job_id: str = "", steps: int = 0) -> Any:
 
     def watch(request: Any, _: grpc.ServicerContext) -> Iterator[pb.WatchResponse]:
         status = pb.StatusResponse(
-            job_id=job_id or request.job_id, state=to_enum(pb.JobState, state), clock=[steps], total_steps=STEPS
+            job_id=job_id or request.job_id, state=to_enum(pb.JobState, state), step=steps, total_steps=STEPS
         )
         status.submitted_by = "alice@vm"
         if state == "done":

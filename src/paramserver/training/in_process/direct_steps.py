@@ -113,7 +113,7 @@ class DirectSteps:
         computation = self._computation
         assert store is not None
         assert computation is not None
-        shard, term, step = assignment.shard, assignment.term, assignment.step
+        _, shard, term, step = assignment
         if not self._theta:
             readonly = store.theta.view()
             readonly.flags.writeable = False

@@ -43,6 +43,9 @@ def test_an_async_worker_never_waits_and_has_finished_at_the_end() -> None:
     }
     for _ in range(3):
         cluster.finish("slow")
+    assert {activity.work for activity in activities(cluster.engine).values()} == {"the final scoring"}
+    cluster.finish("fast")
+    cluster.finish("slow")
     assert activities(cluster.engine) == {}, "the job is over"
 
 

@@ -20,6 +20,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1.paramserver_pb2 import ScoreSums
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
+from tests.support.server.engine import training_loss
 
 ABSENT_S, STUCK_S = 60.0, 2.0
 MODES = ("sync", "async", "ssp")
@@ -100,6 +101,8 @@ class Federation:
                 self.feed(ev.Initialised(worker, shard, term))
             case Kind.GRADIENT:
                 self.feed(ev.Pushed((GradientHeader(worker, shard, term, step, version, 1, 1.0),)))
+            case Kind.LOSS:
+                self.feed(training_loss(worker, shard, term, step, version))
             case Kind.VALIDATION:
                 site, data, rows = worker[0], self.job.data, HELD_OUT[worker[0]]
                 validation, test = (

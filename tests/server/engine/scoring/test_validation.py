@@ -127,6 +127,8 @@ def test_without_rounds_nothing_changes_theta_during_the_last_validation() -> No
     assert isinstance(refusal, ev.Refuse)
     assert refusal.code is Code.SUPERSEDED
     training.act(last)
+    for _ in range(2):
+        training.act(training.until(Kind.LOSS))
     assert (training.engine.phase, training.engine.version) == ("done", version)
 
 
@@ -193,7 +195,7 @@ def test_a_validation_that_hangs_everywhere_fails_the_job_at_the_announced_time(
     until_only_one_validates(training)
     pass_time(training, 1250)
     (wait,) = training.engine.waits(training.now)
-    assert "the last validation of shard 0" in wait.reason
+    assert "the final scoring of shard 0" in wait.reason
     assert wait.then == "no other worker can take it over, and the job fails if it does not finish"
     assert wait.HasField("due_s")
     due = training.now + wait.due_s

@@ -36,7 +36,7 @@ INVALID_PUSHES = [
 ]
 INVALID_IN_MODE = {
     "sync": [({"version": 1}, "version of your Pull"), ({"samples": 0}, "samples is 0, but there is a gradient")],
-    "async": [({"samples": 0, "gradient": {}}, "needs mode 'sync'")],
+    "async": [({"samples": 0}, "samples is 0, but there is a gradient")],
 }
 
 INVALID_CREATES = [
