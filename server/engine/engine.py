@@ -258,9 +258,11 @@ class Engine:
             affects_all = self._scorer.advance_final_loss(self, effects, now) or affects_all
             if self._scorer.is_complete(self):
                 self._end("done", Ending(self.cause, self.reason), effects, now)
+        if self.ended:
+            return
         if isinstance(event, _AFFECTS_ONLY_SENDER) and not affects_all:
             self._answer_pull(event.worker, effects, now)
-        elif not self.ended:
+        else:
             for name in self.workers:
                 self._answer_pull(name, effects, now)
 

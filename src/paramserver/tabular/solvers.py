@@ -21,7 +21,7 @@ from paramserver.wire.errors import JobError, ParamserverError
 from paramserver.wire.job.file_names import is_url
 from paramserver.wire.job.length import CLICK_MODELS
 from paramserver.wire.job.optimizer_section import OptimizerSection
-from paramserver.wire.job.schema import NEEDED_BY_SEARCH, Job, TrainSection
+from paramserver.wire.job.schema import LENGTH_KEYS, NEEDED_BY_SEARCH, Job, TrainSection
 from paramserver.wire.job.section import is_custom
 
 #: The learning rate of each optimizer for linear models and for networks. Both assume standardised features, and labels
@@ -184,7 +184,7 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
     """Choose enough epochs for a model that learns in small steps. Early stopping ends a network when it is trained."""
     train = sections.setdefault("train", {})
     batch = positive_or_zero(sections["data"]["batch_size"])
-    if {"epochs", "steps"} & {*train} or sections["data"]["batch_of"] == "shard":
+    if {*LENGTH_KEYS} & {*train} or sections["data"]["batch_of"] == "shard":
         return
     # Extra epochs would spend privacy budget.
     allows_more = sections.get("privacy") is None
@@ -208,7 +208,7 @@ def _has_early_stopping(sections: Sections) -> bool:
 
 def _default_to_one_epoch(sections: Sections) -> None:
     train = sections.setdefault("train", {})
-    if not {"epochs", "steps", "min_steps"} & {*train}:
+    if not {*LENGTH_KEYS, "min_steps"} & {*train}:
         train["epochs"] = 1
 
 

@@ -170,3 +170,14 @@ def test_several_servers_refuse_all_three_calls(cluster: Cluster) -> None:
     for call in (job.create, job.pull, lambda: job.push(0, api.PullResponse(), [1, 1])):
         with refused("INVALID_ARGUMENT", "need a single server"):
             call()
+
+
+def test_create_accepts_updates_and_weighted_and_a_rank_may_have_no_data(control: Control) -> None:
+    job = UnaryJob(control, mode="async", updates=3, weighted=True).create()
+    job.step(0, [2, 2])
+    job.step(1, samples=0)
+    job.step(0, [2, 2])
+    job.step(1, [2, 2])
+    pulled = job.pull(0)
+    # The weights are 1/2, 1 while rank 1 has no data, and 1/2 times two updates.
+    assert (w_of(pulled), pulled.ended, pulled.reason) == ([-5, -5], True, "all 3 updates are complete")
