@@ -240,7 +240,7 @@ class WorkerSession:
         """Free the memory of shards that now belong to other workers.
 
         The server always assigns a worker's slowest shards, so a shard that seems further behind has been reassigned.
-        With `train.weighted`, it assigns them in turn instead, so the same is true of a shard that has missed its turn.
+        With `train.weighted`, it assigns them in turn, so a shard that has missed its turn has been reassigned.
         """
         # Scoring is the exception: it is also assigned for shards that are ahead.
         regular = [each for each in work.assignments if each.kind not in SCORING_KINDS]

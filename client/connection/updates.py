@@ -13,13 +13,13 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 
 class Point(NamedTuple):
-    """The state of the job when every shard had finished `step` steps.
+    """The state of the job after `step` steps.
 
     Attributes:
-        step: number of steps that every shard has finished.
+        step: number of steps that the job has finished.
         version: number of updates of θ.
         seconds: time since training began.
-        loss: mean over this step's examples from all shards; NaN in private training.
+        loss: mean of the shards' last losses; NaN in private training. Outside `sync`, it can be far below θ's loss.
         samples: examples in all gradients applied so far.
         epoch: passes over the data so far.
     """

@@ -186,7 +186,7 @@ class Controller:
         store = self.partition.store
         assert store is not None
         if self.replayed is not None:
-            # Use the logged numbers, which also depend on pushes that made no update, and so are not in the log.
+            # Use the logged step and weight. They cannot be recomputed, because the log omits empty pushes.
             record = self.replayed
             update = update._replace(step=record.step, global_squared_norm=record.squares, weight=record.weight)
         elif self.remotes and update.global_squared_norm is None and needs_norm(self.job):
@@ -279,7 +279,7 @@ class Controller:
                     self.feed(outcome)
 
     def _send_theta(self, session: Session, pull: pb.PullWork) -> None:
-        """Send a program the current θ in the middle of its step, which it keeps."""
+        """Send a program the current θ in the middle of a step. The program keeps its assignment."""
         if self.store is not None and not session.is_refused:
             session.held = pull.held if pull.HasField("held") else None
             work = pb.Work(version=self.store.version, last=True, number=pull.number)

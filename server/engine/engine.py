@@ -195,7 +195,7 @@ class Engine:
             if shard_header.step == 0 and shard_header.loss > self._first_loss:
                 self._first_loss = shard_header.loss
         self.weighting.update()
-        # With rounds, the schedule's step equals the version. Otherwise it takes as many pushes as there are shards.
+        # With rounds, the schedule's step equals the version. Otherwise, a step is as many pushes as shards.
         pushes = sum(self.clocks) - (self._empty_pushes if counts_updates(self.job) else 0)
         effects.append(ev.Apply(self.version, 1 + (pushes - 1) // len(self.shards), gradients, weight=weight))
         if self.policy.allows_moves:

@@ -342,7 +342,7 @@ class Apply(NamedTuple):
     gradients: tuple[GradientHeader, ...]
     #: Squared L2 norm of the gradient across all servers; None with one server, or if the update needs no norm.
     global_squared_norm: float | None = None
-    #: The factor of the gradient, see `weighting`.
+    #: The gradient is multiplied by this, see `weighting`.
     weight: float = 1.0
 
 

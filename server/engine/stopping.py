@@ -101,14 +101,14 @@ def explain_high_loss(job: Job, first_loss: float, loss: float) -> str:
     is_comparable = not job.task.start and not 0 < job.data.batch_size < MIN_COMPARED_ROWS
     if not (is_comparable and 0 < DIVERGENCE_FACTOR * first_loss < loss):
         return ""
-    return f"{DIVERGED}: the loss has risen from {first_loss:.6g} to {loss:.6g}: {_divergence_advice(job)}"
+    return f"{DIVERGED}: the loss has risen from {first_loss:.6g} to {loss:.6g}; {_divergence_advice(job)}"
 
 
 def _divergence_advice(job: Job) -> str:
     train = job.train
     lower = f"lower {learning_rate_setting(job)}"
     if train.weighted:
-        lower += f" (with weighted, the gradient of a slow shard counts about {train.staleness + 1} times)"
+        lower += f" (with weighted, the gradient of a slow shard can count about {train.staleness + 1} times)"
     elif train.mode != "sync" and job.data.shards > 1 and train.local_learning_rate is None:
         lower += f" (in {train.mode} mode each of the {job.data.shards} shards makes an update of its own with it)"
     return f"{error_feedback_advice(job)}{lower}{_standardize_advice(job)}"

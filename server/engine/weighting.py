@@ -3,7 +3,7 @@
 A gradient's weight is its shard's share of the examples, times the number of updates since the shard's previous push.
 A shard that pushes half as often thus counts twice as much each time, and the mean weight is 1.
 
-No weight makes up for data that is missing. So the other shards wait once a silent shard is owed a weight of
+No weight makes up for data that is missing. So the other shards wait once a shard's next gradient would get a weight of
 `train.staleness` + 1.
 
 Source: after Fraboni et al., "A General Theory for Federated Optimization with Asynchronous and Heterogeneous Clients
@@ -37,7 +37,7 @@ class Weighting:
         self._is_sum = train.reduce == "sum"
         self._clocks = clocks
         self._shards = shards
-        #: For each shard, the version at which it is owed the limit; and the earliest of these.
+        #: For each shard, the version at which its weight reaches the limit.
         self._due_versions: list[float] = []
         self._first_due = math.inf
         self.update()
@@ -78,7 +78,7 @@ class Weighting:
             return ""
         silent = self._due_versions.index(self._first_due)
         gap = version - self._shards[silent].last_version
-        return f"shard {shard} waits: shard {silent} has missed {gap} updates, and is owed a weight of {self._limit}"
+        return f"shard {shard} waits: shard {silent} has missed {gap} updates, so its weight has reached {self._limit}"
 
     def _examples(self, counts_empty: bool) -> list[float]:
         """Return the examples in each shard's last push. A shard that has not pushed yet counts as an average one.

@@ -14,7 +14,7 @@ class Totals:
     Steps that are repeated after a failure count again. Steps that are restored from disk do not count.
     """
 
-    #: Steps that all shards have completed.
+    #: Steps that jobs have finished.
     steps: int = 0
     #: Examples in the applied gradients.
     examples: int = 0

@@ -72,7 +72,7 @@ class Record(NamedTuple):
     values: Sequence[memoryview]
     #: Sum of squares of the whole gradient, if several servers share it and the update needed its norm.
     squares: float | None = None
-    #: The factor of the gradient, see `Apply.weight`.
+    #: The gradient is multiplied by this, see `Apply.weight`.
     weight: float = 1.0
 
     @property

@@ -219,7 +219,7 @@ def test_a_rank_that_trains_alone_is_named_with_the_remedy(address: str, caplog:
                 rank.step()
     # Each worker logs it once.
     assert caplog.text.count("rank 1 trains alone") == 2
-    assert "updates=60 instead of steps, with weighted=True" in caplog.text
+    assert "weighted=True and updates=60 instead of steps" in caplog.text
 
 
 def test_a_rank_that_has_never_pushed_is_named_at_the_end(address: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -238,7 +238,7 @@ def test_a_job_that_ends_far_above_its_first_loss_says_that_it_diverged(
         for _ in only.server.steps():
             w = only.server.pull()["w"]
             only.server.push({"w": w}, loss=w * w)
-    text = f"the run diverged: the loss has risen from 1 to {4**9}: lower learning_rate=3"
+    text = f"the run diverged: the loss has risen from 1 to {4**9}; lower learning_rate=3"
     assert text in only.server.reason
     assert text in caplog.text
 

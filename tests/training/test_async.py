@@ -85,7 +85,7 @@ def test_skewed_sites_reach_the_least_squares_fit_and_report_its_loss(tmp_path: 
 def test_unweighted_sites_get_one_warning(tmp_path: Path) -> None:
     training = train_at_sites(tmp_path, sites_job(tmp_path, train={"steps": 5}), "south")
     (note,) = [note for note in TrainingData.of(describe_job(training.controller)).notes if "sync" in note]
-    assert 'use mode="sync", or weighted=True' in note
+    assert 'set weighted=True, or use mode="sync"' in note
 
 
 @pytest.mark.parametrize(

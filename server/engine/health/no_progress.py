@@ -92,7 +92,7 @@ def _outlook(engine: TrainingView, now: float, is_running: bool) -> waiting.Outl
         gone = {engine.sites.name_of(shard) for shard in shards if waited_s(engine, shard, now) >= 0}
         has_full_rounds = backups_help and len(in_round) == len(shards)
         without_site = how_to_continue(engine.job, len(gone), is_running, has_full_rounds)
-    # The job does not fail for want of its final loss.
+    # A missing final loss does not make the job fail.
     return waiting.Outlook(0.0 if engine.is_scoring_result else engine.job.server.absent_s, stalled_s, without_site)
 
 

@@ -1,4 +1,4 @@
-"""Warns if the ranks of a program in `async` take very unequal parts in it, which no other mode allows.
+"""Warns if some ranks of a program in `async` push far less than others, or not at all.
 
 θ drifts towards the data of the ranks that push last, and nothing else would tell the user.
 
@@ -12,7 +12,7 @@ from paramserver.server.engine.events import Effect
 from paramserver.server.engine.placement.ranks import name_workers
 from paramserver.server.engine.view import TrainingView
 
-#: Training continues without a rank "for long" if that is this share of the job's steps, and at least `MIN_STEPS`.
+#: Warn once a rank has missed this share of the job's steps, and at least `MIN_STEPS`.
 LONG_SHARE = 0.15
 MIN_STEPS = 10
 
@@ -74,7 +74,7 @@ def explain_missing_ranks(engine: TrainingView) -> str:
     if not (_applies(engine) and _has_ranks(engine) and engine.version and missing):
         return ""
     verb, data = ("has", "its") if len(missing) == 1 else ("have", "their")
-    remedy = "" if engine.job.train.weighted else ". To make the others wait, use updates with weighted=True, or sync"
+    remedy = "" if engine.job.train.weighted else ". To make the others wait, use sync, or updates with weighted=True"
     names = name_workers(engine.job, engine.leases, missing)
     return f"{names} {verb} never pushed, so θ has learnt nothing from {data} data{remedy}"
 
@@ -88,13 +88,13 @@ def _has_ranks(engine: TrainingView) -> bool:
 
 
 def _explain_absence(engine: TrainingView, rank: int, missed: int) -> str:
-    """Return the warning about a rank that has had no part in the last `missed` updates; empty if that is harmless."""
+    """Return the warning about a rank that has made none of the last `missed` updates; empty if that is harmless."""
     drift = "If the ranks have different data, θ drifts towards the data of those that push last"
     if engine.job.train.updates:
         if not _has_ranks(engine):
             return ""
         return (
-            f"rank {rank} has had no part in the last {missed} updates, so the others train alone. {drift}. "
+            f"rank {rank} has made none of the last {missed} updates, so the others train alone. {drift}. "
             'To prevent that, use weighted=True, or mode="sync"'
         )
     slowest = engine.clocks.index(min(engine.clocks))
@@ -103,6 +103,6 @@ def _explain_absence(engine: TrainingView, rank: int, missed: int) -> str:
         return f"a slow worker trains alone, while others have no steps left. To share the work, give {instead}"
     others = "alone" if len(engine.clocks) - engine.clocks.count(engine.total_steps) == 1 else "almost alone"
     return (
-        f"rank {slowest} trains {others}: rank {rank} has had no part in the last {missed} updates. {drift}. "
-        f'To prevent that, give {instead}, with weighted=True, or use mode="sync"'
+        f"rank {slowest} trains {others}: rank {rank} has made none of the last {missed} updates. {drift}. "
+        f'To prevent that, pass weighted=True and {instead}, or use mode="sync"'
     )

@@ -16,14 +16,14 @@ from paramserver.server.engine.health.no_progress import waited_s
 from paramserver.server.engine.scoring.scoring_round import ScoringRound
 from paramserver.server.engine.view import TrainingView
 
-#: The job ends without its final loss if the missing shards have had no worker, or a late one, for this long.
+#: The job ends without its final loss if the missing shards have had no worker, or an overdue one, for this long.
 PATIENCE_S = 30.0
 
 _CONSEQUENCE = "so the reported loss is that of recent pushes, which can be far below the loss of the result"
 
 
 class FinalLoss:
-    """One scoring of the training data. `best_version` is that of the result if it is not the current θ, or else 0."""
+    """One scoring of the training data. `best_version` is the version of the result; 0 if that is the current θ."""
 
     def __init__(self, engine: TrainingView, best_version: int) -> None:
         self.best_version = best_version

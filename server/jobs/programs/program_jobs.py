@@ -36,8 +36,8 @@ class ProgramJobs:
     """The jobs of programs on one server, by name. Belongs to the event loop.
 
     Invariants:
-        - A name identifies one run. No request of a program erases a result. Only a longer request continues
-          a job that is done, or that a user has stopped.
+        - A name identifies one run. No request of a program erases a result. Only a request with more steps or
+          updates continues a job that is done, or that a user has stopped.
         - Workers see the end of a job only when its result is saved.
     """
 

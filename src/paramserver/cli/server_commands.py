@@ -193,7 +193,11 @@ def set_policy(
     ] = None,
     staleness: Annotated[
         int | None,
-        typer.Option(metavar="N", help="ssp: maximum number of steps between the fastest and the slowest shard."),
+        typer.Option(
+            metavar="N",
+            help="ssp: maximum number of steps between the fastest and the slowest shard. "
+            "With weighted, fast shards wait once a slow shard's weight would reach N + 1.",
+        ),
     ] = None,
     max_delay: Annotated[
         int | None, typer.Option(metavar="N", help="async, ssp: maximum age of a gradient in versions. 0: no limit.")

@@ -263,7 +263,7 @@ class SimulatedClient(InProcessClient):
 
     def _on_standstill(self) -> None:
         if self._training.controller.engine.is_scoring_result:
-            # A worker is away for good, so let the server's patience run out.
+            # A worker will never return, so advance the clock past the server's timeout.
             self._time.now += 2 * PATIENCE_S
             self._training.tick()
         self.stop("no simulated worker can go on")

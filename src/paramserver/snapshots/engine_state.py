@@ -83,9 +83,11 @@ class EngineState(BaseModel):
     finished_steps: int = 0
     empty_pushes: int = 0
     samples: int = 0
-    #: The losses of the first and the last step, and that of the result; see `Engine`.
+    #: The highest loss among the first gradients of the shards.
     first_loss: float = 0.0
+    #: The loss of the last step.
     loss: float = math.nan
+    #: The loss of the result on the training data; None unless it was scored.
     final_loss: float | None = None
     #: Seconds of training, without the time between a crash and the restart; NaN if it never began.
     elapsed_s: float = math.nan

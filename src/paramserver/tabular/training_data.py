@@ -210,7 +210,7 @@ def _unequal_sites_warning(job: Job, stats: pb.DatasetStats) -> str:
         sizes = f", and {_describe_rows(small, large, factor)}" if factor > _MAX_ROW_WEIGHT_RATIO else ""
         return (
             f"in mode async, the slowest site trains alone at the end{sizes}. If the sites differ, this makes the "
-            'model worse: use mode="sync", or weighted=True'
+            'model worse: set weighted=True, or use mode="sync"'
         )
     if train.mode != "sync" and not train.weighted:
         why = f'in mode {train.mode}, all sites make equally many updates. Use mode="sync"'

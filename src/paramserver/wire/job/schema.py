@@ -243,15 +243,15 @@ class TrainSection(Section):
     mode: Annotated[Literal["sync", "async", "ssp"], *OR_CUSTOM] = "sync"
     #: `sync`: number of slowest shards that a step does not wait for. With `sites`, it counts sites.
     backup_workers: int = Field(default=0, ge=0)
-    #: `ssp`: how many steps a shard may be ahead of the slowest. With `weighted`: fast shards wait once the next
-    #: gradient of another shard would get a weight of this plus 1.
+    #: `ssp`: how many steps a shard may be ahead of the slowest. With `weighted`: fast shards wait once a slow
+    #: shard's next gradient would get a weight of `staleness` + 1.
     staleness: int = Field(default=3, ge=0)
     #: `async`, `ssp`: a gradient is computed again if θ had more updates than this since its pull; 0: no limit.
     max_delay: int = Field(default=0, ge=0)
     #: `async`, `ssp`: divide the learning rate by 1 + delay; with `ftrl`, the gradient.
     staleness_scaling: bool = False
-    #: Only in `async`: fast shards take more steps, and gradients are weighted so that all rows still count alike.
-    #: `steps` and `epochs` are then means over the shards. See docs/choosing.md#weighted-gradients.
+    #: Only in `async`: fast shards take more steps, and gradients are weighted so that all rows still count equally.
+    #: `steps` and `epochs` are then averages over the shards. See docs/choosing.md#weighted-gradients.
     weighted: bool = False
     #: `mean`: divide the summed gradient by the number of examples; `sum`: do not.
     reduce: Literal["mean", "sum"] = "mean"
@@ -290,8 +290,8 @@ class TrainSection(Section):
         for is_set, key in ((self.updates, f"updates = {self.updates}"), (self.weighted, "weighted = true")):
             if is_set and self.mode != "async":
                 raise ValueError(
-                    f"{key} needs mode = 'async', found {self.mode!r}: only there can fast shards take more steps than "
-                    f"slow ones. Use 'async', or start a job without {key.partition(' ')[0]}"
+                    f"{key} needs mode = 'async', found {self.mode!r}: other modes give all shards the same number of "
+                    f"steps. Use 'async', or start a job without {key.partition(' ')[0]}"
                 )
         if self.weighted and (reason := self.why_not_weighted()):
             raise ValueError(f"weighted = true cannot be combined with {reason}: leave out one of them")
@@ -345,7 +345,7 @@ class TrainSection(Section):
 class StopSection(Section):
     """When to stop before the last step."""
 
-    #: Stop when the loss is at most this.
+    #: Stop when the loss is at most this. Outside `sync`, this is the recent loss.
     target_loss: float | None = None
     #: Stop when the relative change of the loss, or the norm of the gradient, is below this three times in a row;
     #: 0: never.
