@@ -126,7 +126,8 @@ def _headline(view: View) -> Text:
     if status.job_id:
         text.append(view.model, style="bold")
         parts = "ranks" if view.is_program else "shards"
-        text.append(f" · {view.mode} · {view.shards} {parts} · job {status.name or status.job_id} · ")
+        mode = f"weighted {view.mode}" if view.setting("train", "weighted", False) else view.mode
+        text.append(f" · {mode} · {view.shards} {parts} · job {status.name or status.job_id} · ")
     text.append(status.state, style=_COLOURS.get(status.state, "cyan"))
     if status.reason and status.state not in FINAL_STATES:
         text.append(f": {status.reason}")

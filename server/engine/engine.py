@@ -32,6 +32,7 @@ from paramserver.server.engine.stopping import (
     explain_divergence,
     explain_high_loss,
     out_of_time,
+    updated_first_loss,
 )
 from paramserver.server.engine.times import split_turn
 from paramserver.server.engine.weighting import Weighting
@@ -101,7 +102,7 @@ class Engine:
         self._balance = Balance(job, self.leases)
         self._scorer = Scorer(Validation(job, math.inf))
         self._stop_rule = StopRule(job.stop)
-        self._participation = Participation(job.data.shards, 0, -math.inf)
+        self._participation = Participation(-math.inf)
 
         self.phase = "statistics"
         #: Why the job has ended. In phase train: why it will end once θ is scored.
@@ -121,7 +122,7 @@ class Engine:
         self._empty_pushes = 0
         self.staleness: Counter[int] = Counter()
         self.samples = 0
-        #: The highest loss among the first gradients of the shards; 0 if none is positive.
+        #: See `updated_first_loss`; 0 if no loss is positive.
         self._first_loss = 0.0
         #: The loss of the last step.
         self._step_loss = math.nan
@@ -163,7 +164,6 @@ class Engine:
             self._accept(header, effects, now)
         else:
             self._skip(header, effects, now)
-        self._participation.record_push(header, self.step, now)
         if self._finish_step(effects, now):
             self._participation.after_step(self, effects)
 
@@ -192,9 +192,10 @@ class Engine:
             # Reset here, not on arrival: if the round is rolled back, the shard has still missed the earlier steps.
             shard.missed = 0
             shard.last_version = self.version
-            if shard_header.step == 0 and shard_header.loss > self._first_loss:
-                self._first_loss = shard_header.loss
+            if shard_header.step == 0 or not self._first_loss:
+                self._first_loss = updated_first_loss(self.job, self._first_loss, shard_header, self.shards)
         self.weighting.update()
+        self._participation.updated_at = now
         # With rounds, the schedule's step equals the version. Otherwise, a step is as many pushes as shards.
         pushes = sum(self.clocks) - (self._empty_pushes if counts_updates(self.job) else 0)
         effects.append(ev.Apply(self.version, 1 + (pushes - 1) // len(self.shards), gradients, weight=weight))
@@ -384,9 +385,13 @@ class Engine:
 
     def _change_policy(self, event: ev.PolicyChanged, effects: list[Effect]) -> None:
         """Continue under another policy from the current θ. Steps that are not applied yet are computed again."""
+        was_counting_updates = counts_updates(self.job)
         self.job = self.job.model_copy(update={"train": event.train})
         self.policy = policies.make_policy(event.train, event.methods, len(self.shards), self.job.data.sites)
         self.weighting = Weighting(event.train, self.clocks, self.shards)
+        if not was_counting_updates:
+            # So far, `step` has included the empty pushes.
+            self._empty_pushes = 0
         discarded = self.barrier.roll_back()
         self.staleness -= Counter(self.version - header.version for header in discarded)
         for header in discarded:
@@ -495,7 +500,8 @@ class Engine:
         self.sites.warn_of_absences(effects)
         warnings = []
         if phase != "failed":
-            found = explain_high_loss(self.job, self._first_loss, self.loss), explain_missing_ranks(self)
+            self._participation.at_end(self, effects)
+            found = explain_high_loss(self.job, self._first_loss, self.loss, self.shards), explain_missing_ranks(self)
             warnings = [text for text in found if text]
         if phase == "done":
             # Clients show the reason of a stopped job anyway.
@@ -626,7 +632,7 @@ class Engine:
         engine.clocks[:] = [shard.clock for shard in state.shards]
         engine.shards[:] = [restored_shard(shard, now) for shard in state.shards]
         engine.weighting.update()
-        engine._participation = Participation(job.data.shards, engine.step, now)
+        engine._participation = Participation(now)
         engine.staleness = Counter(state.staleness)
         engine._stop_rule = StopRule(job.stop, state.flat_losses, state.small_gradients)
         engine.steps_per_epoch = steps_per_epoch(job, [shard.rows for shard in state.shards])

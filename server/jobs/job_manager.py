@@ -312,6 +312,8 @@ class JobManager(WorkerHost):
         if self.controller is None or self.controller.engine.ended:
             raise NotReady("no job is running")
         controller = as_training(self.controller)
+        if controller.engine.is_scoring_result:
+            raise NotReady("the job has finished training, and only scores its result")
         controller.set_policy(changes)
         await controller.inbox.until_handled()
         self.on_job_changed()

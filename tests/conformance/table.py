@@ -292,8 +292,9 @@ FEATURES = [
         "weighted-averaged-log",
         train=WEIGHTED,
         data=UNEVEN,
-        optimizer={"name": "adam", "clip_norm": 0.3, "groups": [AVERAGED]},
+        optimizer={"name": "adam", "groups": [AVERAGED]},
         server={"durability": "log"},
+        stop={"tolerance": 1e-12},
     ),
     in_order("weighted-tables", task=WORDS["task"], data={**WORDS["data"], **UNEVEN}, train=WEIGHTED),
     # Its best θ is not its last.

@@ -279,7 +279,7 @@ def draw_job(
         train |= {"weighted": True, "max_delay": 0}
     refuse_norm = 1e6 * (rng.random() < focus.asks)
     train["refuse_norm"] = refuse_norm if partitions == 1 else 0.0
-    clip_norm = 1e6 * (rng.random() < focus.asks)
+    clip_norm = 1e6 * (rng.random() < focus.asks and not is_weighted)
     # Not drawn from `rng`, so that existing seeds keep their scenarios.
     aside = Random(f"{number} {train} {durability}")
     validates = aside.random() < focus.validates

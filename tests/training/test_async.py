@@ -101,6 +101,7 @@ def test_unweighted_sites_get_one_warning(tmp_path: Path) -> None:
         ("linear_regression", {"train": {"local_steps": 2}}, False, 0.5),
         ("linear_regression", {"train": {"max_delay": 20}}, False, 0.5),
         ("linear_regression", {"train": {"mode": "ssp"}}, False, 0.5),
+        ("linear_regression", {"optimizer": {"clip_norm": 0.5}}, False, 0.5),
         ("mlp", {}, False, 0.003),
     ],
 )
@@ -115,6 +116,7 @@ def test_sites_are_weighted_by_default_only_where_that_is_known_to_work(
     ("settings", "text"),
     [
         ({"weighted": True, "local_steps": 4}, "weighted = true cannot be combined with local_steps = 4"),
+        ({"weighted": True, "clip_norm": 0.5}, "weighted = true cannot be combined with clip_norm = 0.5"),
         ({"updates": 100}, "updates = 100 is only for programs"),
     ],
 )
@@ -189,6 +191,11 @@ def test_a_job_that_ends_far_above_its_first_loss_says_once_that_it_diverged() -
     result = ps.train("linear_regression", houses(0, 600), mode="async", learning_rate=1.2, steps=10, workers=0)
     assert "the run diverged" in result.reason
     assert sum("has risen" in note for note in result.data.notes) == 1
+
+
+def test_a_job_that_diverges_before_every_shard_has_pushed_says_so() -> None:
+    result = ps.train("mlp", load_digits(return_X_y=True), mode="async", learning_rate=1.0, epochs=3, workers=0)
+    assert "the run diverged: the loss has risen from 2." in result.reason
 
 
 def test_validations_follow_the_step_of_a_weighted_job_even_if_shard_0_is_slow() -> None:

@@ -11,10 +11,11 @@ from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
 from paramserver.server.engine.placement.ranks import name_workers
 from paramserver.server.engine.view import TrainingView
+from paramserver.wire.job.length import counts_updates
 
-#: Warn once a rank has missed this share of the job's steps, and at least `MIN_STEPS`.
+#: Warn once a rank has missed this share of the job's steps, but at least `MIN_STEPS` and at most `MAX_STEPS`.
 LONG_SHARE = 0.15
-MIN_STEPS = 10
+MIN_STEPS, MAX_STEPS = 10, 1000
 
 #: A running job waits this long before it warns of a rank that has not pushed, or of a lack of gradients.
 PATIENCE_S = 10.0
@@ -23,29 +24,18 @@ PATIENCE_S = 10.0
 class Participation:
     """The warnings of one job. Each is given once, and again after a restart of the server."""
 
-    def __init__(self, shards: int, step: int, now: float) -> None:
-        #: The job's step at the last push of each shard.
-        self._steps = [step] * shards
-        self._updated_at = now
+    def __init__(self, now: float) -> None:
+        #: The time of the last update.
+        self.updated_at = now
         self._given: set[str] = set()
 
-    def record_push(self, header: ev.GradientHeader, step: int, now: float) -> None:
-        """Note a push that counts. `step` is the job's step."""
-        self._steps[header.shard] = step
-        if header.samples:
-            self._updated_at = now
-
     def after_step(self, engine: TrainingView, effects: list[Effect]) -> None:
-        """Warn if the other ranks have trained for long without one that has data."""
-        if not _applies(engine) or engine.job.train.weighted or "alone" in self._given:
-            return
-        long = max(MIN_STEPS, LONG_SHARE * engine.total_steps)
-        for rank, shard in enumerate(engine.leases.shards):
-            # Count updates too, because ranks that push None finish steps without changing θ.
-            missed = engine.version - shard.last_version
-            if shard.samples and min(engine.step - self._steps[rank], missed) >= long:
-                self._warn_once("alone", _explain_absence(engine, rank, missed), effects)
-                return
+        """Warn if the other ranks have trained for a long time without one that has data."""
+        self._check_absence(engine, min(LONG_SHARE * engine.total_steps, MAX_STEPS), effects)
+
+    def at_end(self, engine: TrainingView, effects: list[Effect]) -> None:
+        """Like `after_step`, for a job that may have ended long before its last step."""
+        self._check_absence(engine, LONG_SHARE * engine.step, effects)
 
     def on_tick(self, engine: TrainingView, effects: list[Effect], now: float) -> None:
         """Warn of ranks that have not pushed yet, and of a job that cannot reach `train.updates`."""
@@ -55,12 +45,24 @@ class Participation:
             self._warn_once("never", explain_missing_ranks(engine), effects)
         present = [shard for shard, state in enumerate(engine.leases.shards) if state.holder is not None]
         are_empty = present and all(engine.clocks[each] and not engine.leases.shards[each].samples for each in present)
-        if engine.job.train.updates and are_empty and now >= self._updated_at + PATIENCE_S:
+        if engine.job.train.updates and are_empty and now >= self.updated_at + PATIENCE_S:
             text = (
                 f"the workers have pushed only None for {PATIENCE_S:g} s, so the job stays at {engine.version} of its "
                 f"{engine.job.train.updates} updates. If the data has run out, call stop(), or ask for fewer updates"
             )
             self._warn_once("empty", text, effects)
+
+    def _check_absence(self, engine: TrainingView, steps: float, effects: list[Effect]) -> None:
+        if not _applies(engine) or "alone" in self._given:
+            return
+        newest_first = sorted(enumerate(engine.leases.shards), key=lambda each: -each[1].last_version)
+        for later_ranks, (rank, shard) in enumerate(newest_first):
+            missed = engine.version - shard.last_version
+            # Weights make up for a rank that is only slow.
+            is_missed = shard.samples and not (engine.job.train.weighted and shard.holder)
+            if later_ranks and is_missed and missed >= later_ranks * max(MIN_STEPS, steps):
+                self._warn_once("alone", _explain_absence(engine, rank, missed), effects)
+                return
 
     def _warn_once(self, topic: str, text: str, effects: list[Effect]) -> None:
         if text and topic not in self._given:
@@ -90,15 +92,16 @@ def _has_ranks(engine: TrainingView) -> bool:
 def _explain_absence(engine: TrainingView, rank: int, missed: int) -> str:
     """Return the warning about a rank that has made none of the last `missed` updates; empty if that is harmless."""
     drift = "If the ranks have different data, θ drifts towards the data of those that push last"
-    if engine.job.train.updates:
+    instead = f"updates={engine.total_steps * len(engine.clocks)} instead of steps"
+    if counts_updates(engine.job) or engine.clocks[rank] < engine.total_steps:
         if not _has_ranks(engine):
             return ""
-        return (
-            f"rank {rank} has made none of the last {missed} updates, so the others train alone. {drift}. "
-            'To prevent that, use weighted=True, or mode="sync"'
-        )
+        text = f"rank {rank} has made none of the last {missed} updates, so the others train alone. {drift}"
+        if engine.job.train.weighted:
+            return f"{text}. Start rank {rank} again"
+        without_steps = "" if counts_updates(engine.job) else f" and {instead}"
+        return f'{text}. To prevent that, pass weighted=True{without_steps}, or use mode="sync"'
     slowest = engine.clocks.index(min(engine.clocks))
-    instead = f"updates={engine.total_steps * len(engine.clocks)} instead of steps"
     if not _has_ranks(engine):
         return f"a slow worker trains alone, while others have no steps left. To share the work, give {instead}"
     others = "alone" if len(engine.clocks) - engine.clocks.count(engine.total_steps) == 1 else "almost alone"

@@ -83,7 +83,7 @@ class EngineState(BaseModel):
     finished_steps: int = 0
     empty_pushes: int = 0
     samples: int = 0
-    #: The highest loss among the first gradients of the shards.
+    #: The loss at the beginning of training, with which the job tells whether it has diverged.
     first_loss: float = 0.0
     #: The loss of the last step.
     loss: float = math.nan

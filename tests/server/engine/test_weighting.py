@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from random import Random
 
 import pytest
@@ -66,6 +67,82 @@ def test_a_running_job_warns_once_of_a_rank_that_has_not_pushed() -> None:
         cluster.feed(ev.Tick())
     (warning,) = warnings(cluster)
     assert warning.startswith("rank 1 (computing) has never pushed")
+
+
+@pytest.mark.parametrize(("second_loss", "has_diverged"), [(0.01, False), (50.0, True)])
+def test_a_late_rank_raises_the_first_loss_unless_the_others_have_diverged(
+    second_loss: float, has_diverged: bool
+) -> None:
+    cluster = program(2, updates=4)
+    for loss in (0.01, second_loss, second_loss):
+        cluster.finish("0", loss=loss, samples=32)
+    cluster.feed(ev.Pulled("1"))
+    cluster.finish("1", loss=60.0, samples=32)
+    assert cluster.engine.phase == "done"
+    assert ("diverged" in cluster.engine.reason) == has_diverged
+
+
+@pytest.mark.parametrize(("samples", "has_diverged"), [(32, True), (1, False)])
+def test_the_first_loss_is_the_first_that_is_reported_and_small_batches_may_vary_more(
+    samples: int, has_diverged: bool
+) -> None:
+    cluster = program(1, updates=3)
+    for loss in (math.nan, 1.0, 50.0):
+        cluster.finish("0", loss=loss, samples=samples)
+    assert ("diverged" in cluster.engine.reason) == has_diverged
+
+
+@pytest.mark.parametrize("length", [{"steps": 100_000}, {"updates": 100_000}, {}])
+def test_an_absent_rank_does_not_turn_the_target_loss_off_and_is_named(length: dict[str, int]) -> None:
+    cluster = program(2, target_loss=0.5, **length)
+    cluster.finish("1")
+    for _ in range(40):
+        cluster.finish("0")
+    for _ in range(2):
+        cluster.finish("0", loss=0.25)
+    assert cluster.engine.cause == "target"
+    (warning,) = warnings(cluster)
+    assert warning.startswith("rank 1 has made none of the last 41 updates")
+
+
+def test_a_rank_that_takes_a_fifth_of_its_steps_alone_is_named_however_many_ranks_there_are() -> None:
+    cluster = program(4, steps=100)
+    for step in range(120):
+        for rank in "012":
+            if step < 100:
+                cluster.finish(rank)
+        if step >= 20:
+            cluster.finish("3")
+    assert warnings(cluster)[-1].startswith("rank 3 trains alone")
+
+
+def test_a_job_without_a_limit_warns_of_an_absent_rank_while_it_runs() -> None:
+    cluster = program(2)
+    cluster.finish("1")
+    for _ in range(participation.MAX_STEPS + 2):
+        cluster.finish("0")
+    (warning,) = warnings(cluster)
+    assert "pass weighted=True, or" in warning
+
+
+def test_a_weighted_job_warns_of_a_rank_that_left_after_a_tiny_batch() -> None:
+    cluster = program(2, weighted=True, updates=100)
+    cluster.finish("1", samples=1)
+    cluster.feed(ev.Left("1", "closed"))
+    for _ in range(99):
+        cluster.finish("0", samples=256)
+    (warning,) = warnings(cluster)
+    assert warning.endswith("Start rank 1 again")
+
+
+def test_the_step_continues_after_a_switch_to_async_despite_earlier_empty_pushes() -> None:
+    cluster = program(1, mode="ssp")
+    for _ in range(20):
+        cluster.finish("0", samples=0)
+    cluster.feed(ev.PolicyChanged(cluster.engine.job.train.model_copy(update={"mode": "async"}), BUILT_IN))
+    for _ in range(3):
+        cluster.finish("0")
+    assert cluster.engine.step == 20 + cluster.engine.version > 20
 
 
 def test_a_job_warns_if_its_data_runs_out_before_its_updates() -> None:

@@ -182,8 +182,9 @@ def _choose_weighting(sections: Sections, has_own_length: bool) -> None:
     if positive_or_zero(sections["data"].get("sites")) > 1 and not has_own_length:
         # An invalid section is reported when the job is created.
         with suppress(ValidationError):
-            groups = OptimizerSection.model_validate(optimizer).groups
-            if not (any(group.learning_rate for group in groups) or TrainSection(**train).why_not_weighted()):
+            section = OptimizerSection.model_validate(optimizer)
+            has_own_rates = any(group.learning_rate for group in section.groups)
+            if not (has_own_rates or TrainSection(**train).why_not_weighted(section)):
                 train.setdefault("weighted", True)
     if train.get("weighted") is True and (shards := positive_or_zero(sections["data"]["shards"])):
         rate = optimizer.get("learning_rate", OptimizerSection.default_of("learning_rate"))

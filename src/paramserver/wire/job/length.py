@@ -101,11 +101,14 @@ def finished_steps(job: Job, clocks: Sequence[int], empty_pushes: int) -> int:
         clocks: the next step of each shard.
         empty_pushes: how many of the shards' steps have made no update, because a program has pushed None.
     """
-    if not counts_updates(job):
-        return min(clocks)
-    updates = sum(clocks) - empty_pushes
-    # The last step is shorter if `train.updates` is not a multiple of the shards.
-    return total_steps(job, ()) if updates == job.train.updates else updates // len(clocks)
+    if counts_updates(job):
+        updates = sum(clocks) - empty_pushes
+        # The last step is shorter if `train.updates` is not a multiple of the shards.
+        return total_steps(job, ()) if updates == job.train.updates else updates // len(clocks)
+    if job.train.mode == "async" and job.program is not None:
+        # The other ranks train on without an absent one, so it must not freeze the curve and the stop rules.
+        return sum(clocks) // len(clocks)
+    return min(clocks)
 
 
 def steps_per_epoch(job: Job, rows: Sequence[int]) -> float:

@@ -293,11 +293,9 @@ class TrainSection(Section):
                     f"{key} needs mode = 'async', found {self.mode!r}: other modes give all shards the same number of "
                     f"steps. Use 'async', or start a job without {key.partition(' ')[0]}"
                 )
-        if self.weighted and (reason := self.why_not_weighted()):
-            raise ValueError(f"weighted = true cannot be combined with {reason}: leave out one of them")
         return self
 
-    def why_not_weighted(self) -> str:
+    def why_not_weighted(self, optimizer: OptimizerSection) -> str:
         """Return a setting that `weighted` cannot be combined with, and the reason; empty if there is none."""
         if self.local_steps > 1:
             return f"local_steps = {self.local_steps}, because weighted local steps diverge"
@@ -307,6 +305,10 @@ class TrainSection(Section):
             return "staleness_scaling = true, which would undo the weight of a slow shard"
         if self.max_delay:
             return f"max_delay = {self.max_delay}, which would refuse the gradients of a slow shard"
+        if optimizer.clip_norm:
+            return (
+                f"clip_norm = {optimizer.clip_norm:g}, which would give less influence to shards with large gradients"
+            )
         return ""
 
     @model_validator(mode="after")
@@ -564,6 +566,12 @@ class Job(Section):
         job = self.model_copy()
         job._folder = folder.absolute()
         return job
+
+    @model_validator(mode="after")
+    def _weighting_fits(self) -> Self:
+        if self.train.weighted and (reason := self.train.why_not_weighted(self.optimizer)):
+            raise ValueError(f"weighted = true cannot be combined with {reason}: leave out one of them")
+        return self
 
     @model_validator(mode="after")
     def _privacy_fits(self) -> Self:
