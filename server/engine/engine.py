@@ -18,6 +18,7 @@ from paramserver.server.engine.barrier import Barrier
 from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.events import Code, Effect, GradientHeader
 from paramserver.server.engine.health import failures, no_progress, waiting
+from paramserver.server.engine.health.first_loss import FirstLoss
 from paramserver.server.engine.health.participation import Participation, explain_missing_ranks
 from paramserver.server.engine.leases import Leases, ShardState, WorkerState
 from paramserver.server.engine.placement import payback
@@ -32,7 +33,6 @@ from paramserver.server.engine.stopping import (
     explain_divergence,
     explain_high_loss,
     out_of_time,
-    updated_first_loss,
 )
 from paramserver.server.engine.times import split_turn
 from paramserver.server.engine.weighting import Weighting
@@ -122,8 +122,7 @@ class Engine:
         self._empty_pushes = 0
         self.staleness: Counter[int] = Counter()
         self.samples = 0
-        #: See `updated_first_loss`; 0 if no loss is positive.
-        self._first_loss = 0.0
+        self._first_loss = FirstLoss(job, self.shards)
         #: The loss of the last step.
         self._step_loss = math.nan
         #: The time of all workers in training, including those that have left. No decision depends on it.
@@ -192,8 +191,7 @@ class Engine:
             # Reset here, not on arrival: if the round is rolled back, the shard has still missed the earlier steps.
             shard.missed = 0
             shard.last_version = self.version
-            if shard_header.step == 0 or not self._first_loss:
-                self._first_loss = updated_first_loss(self.job, self._first_loss, shard_header, self.shards)
+            self._first_loss.record(shard_header)
         self.weighting.update()
         self._participation.updated_at = now
         # With rounds, the schedule's step equals the version. Otherwise, a step is as many pushes as shards.
@@ -501,7 +499,7 @@ class Engine:
         warnings = []
         if phase != "failed":
             self._participation.at_end(self, effects)
-            found = explain_high_loss(self.job, self._first_loss, self.loss, self.shards), explain_missing_ranks(self)
+            found = explain_high_loss(self.job, self._first_loss, self.loss), explain_missing_ranks(self)
             warnings = [text for text in found if text]
         if phase == "done":
             # Clients show the reason of a stopped job anyway.
@@ -600,7 +598,7 @@ class Engine:
             finished_steps=self.step,
             empty_pushes=self._empty_pushes,
             samples=self.samples - sum(header.samples for header in open_round),
-            first_loss=self._first_loss,
+            first_loss=self._first_loss.value,
             loss=self._step_loss,
             final_loss=self._scorer.final_loss,
             elapsed_s=(self.ended_at if self.ended else now) - self.train_started,
@@ -627,11 +625,11 @@ class Engine:
         engine.step = state.finished_steps
         engine._empty_pushes = state.empty_pushes
         engine.samples = state.samples
-        engine._first_loss = state.first_loss
         engine._step_loss = state.loss
         engine.clocks[:] = [shard.clock for shard in state.shards]
         engine.shards[:] = [restored_shard(shard, now) for shard in state.shards]
         engine.weighting.update()
+        engine._first_loss = FirstLoss(job, engine.shards, state.first_loss, state.samples)
         engine._participation = Participation(now)
         engine.staleness = Counter(state.staleness)
         engine._stop_rule = StopRule(job.stop, state.flat_losses, state.small_gradients)

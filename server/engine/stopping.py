@@ -6,10 +6,8 @@ Early stopping is in `validation`. This module imports no grpc, no threading, no
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
-from paramserver.server.engine.events import GradientHeader
-from paramserver.server.engine.leases import ShardState
+from paramserver.server.engine.health.first_loss import FirstLoss
 from paramserver.wire.errors import how_to_set
 from paramserver.wire.job.schema import Job, StopSection
 from paramserver.wire.job.states import Ending
@@ -17,10 +15,6 @@ from paramserver.wire.job.states import Ending
 #: How many times in a row `stop.tolerance` must be met.
 PATIENCE = 3
 
-#: A job has diverged if it ends with more than this multiple of its first loss.
-DIVERGENCE_FACTOR = 10
-#: The loss of a batch with fewer rows varies so much that a larger multiple is needed.
-SMALL_BATCH_ROWS, SMALL_BATCH_DIVERGENCE_FACTOR = 10, 1000
 DIVERGED = "the run diverged"
 
 
@@ -98,31 +92,12 @@ def explain_divergence(job: Job, version: int, reason: str) -> str:
     return f"{DIVERGED}: {_divergence_advice(job)}; {reason}"
 
 
-def updated_first_loss(job: Job, first_loss: float, header: GradientHeader, shards: Sequence[ShardState]) -> float:
-    """Return the job's first loss after a shard's first gradient, or after any if there is no first loss yet.
-
-    It is the highest loss at the initial θ. If the shards may differ, one that starts later counts too, because its
-    loss may be far higher at any θ. It does not count if the others have already diverged.
-    """
-    if header.version and first_loss:
-        may_differ = job.program is not None or job.data.contiguous_shards or job.data.sites
-        others = (shard for number, shard in enumerate(shards) if number != header.shard)
-        if not may_differ or any(shard.loss > _divergence_factor([shard]) * first_loss for shard in others):
-            return first_loss
-    return header.loss if header.loss > first_loss else first_loss
-
-
-def explain_high_loss(job: Job, first_loss: float, loss: float, shards: Sequence[ShardState]) -> str:
+def explain_high_loss(job: Job, first_loss: FirstLoss, loss: float) -> str:
     """Return a warning if a job ends far above its first loss, and otherwise an empty string."""
     # An earlier model's first batch can have a loss near 0 by chance.
-    if job.task.start or not 0 < _divergence_factor(shards) * first_loss < loss:
+    if job.task.start or not first_loss.is_far_below(loss):
         return ""
-    return f"{DIVERGED}: the loss has risen from {first_loss:.6g} to {loss:.6g}; {_divergence_advice(job)}"
-
-
-def _divergence_factor(shards: Sequence[ShardState]) -> int:
-    is_small = all(shard.samples < SMALL_BATCH_ROWS for shard in shards)
-    return SMALL_BATCH_DIVERGENCE_FACTOR if is_small else DIVERGENCE_FACTOR
+    return f"{DIVERGED}: the loss has risen from {first_loss.value:.6g} to {loss:.6g}; {_divergence_advice(job)}"
 
 
 def _divergence_advice(job: Job) -> str:

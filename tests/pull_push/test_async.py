@@ -238,7 +238,8 @@ def test_a_job_that_ends_far_above_its_first_loss_says_that_it_diverged(
         for _ in only.server.steps():
             w = only.server.pull()["w"]
             only.server.push({"w": w}, loss=w * w)
-    text = f"the run diverged: the loss has risen from 1 to {4**9}; lower learning_rate=3"
+    # Each push has one example, so the first loss is the highest of five.
+    text = f"the run diverged: the loss has risen from {4**4} to {4**9}; lower learning_rate=3"
     assert text in only.server.reason
     assert text in caplog.text
 

@@ -83,13 +83,29 @@ def test_a_late_rank_raises_the_first_loss_unless_the_others_have_diverged(
 
 
 @pytest.mark.parametrize(("samples", "has_diverged"), [(32, True), (1, False)])
-def test_the_first_loss_is_the_first_that_is_reported_and_small_batches_may_vary_more(
+def test_the_first_loss_is_the_first_that_is_reported_unless_it_has_too_few_examples(
     samples: int, has_diverged: bool
 ) -> None:
-    cluster = program(1, updates=3)
-    for loss in (math.nan, 1.0, 50.0):
+    cluster = program(1, updates=22)
+    for loss in (math.nan, 1e-6, *[1.0] * 20):
         cluster.finish("0", loss=loss, samples=samples)
     assert ("diverged" in cluster.engine.reason) == has_diverged
+
+
+def test_the_first_loss_of_a_rank_counts_after_an_empty_push() -> None:
+    cluster = program(2, updates=3)
+    cluster.finish("0", loss=0.01, samples=32)
+    cluster.finish("1", loss=math.nan, samples=0)
+    for _ in range(2):
+        cluster.finish("1", loss=60.0, samples=32)
+    assert cluster.engine.reason == "all 3 updates are complete"
+
+
+def test_a_short_last_batch_does_not_hide_a_divergence() -> None:
+    cluster = program(1, updates=2)
+    cluster.finish("0", loss=1.0, samples=32)
+    cluster.finish("0", loss=50.0, samples=1)
+    assert "diverged" in cluster.engine.reason
 
 
 @pytest.mark.parametrize("length", [{"steps": 100_000}, {"updates": 100_000}, {}])
