@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -125,6 +126,10 @@ class ProgramLoop(OneLoop):
         except Killed:
             self.deaths += 1
             self._run_program(rank)
+        except Exception:
+            # The other ranks wait for this one, so the test would report only a timeout.
+            logging.getLogger(__name__).exception("rank %s has failed", rank)
+            raise
 
     def _meet_faults(self, shard: int, step: int) -> None:
         asyncio.run_coroutine_threadsafe(self._before(self, shard, step), self._event_loop).result(DEADLINE_S)

@@ -18,6 +18,7 @@ from paramserver.server.engine.engine import Engine
 from paramserver.snapshots.engine_state import EngineState
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
+from tests.support.server.engine import training_loss
 
 SHARDS, STEPS, WORKERS = 3, 5, ("a", "b")
 
@@ -81,6 +82,8 @@ class World:
                 at = self.theta if self.job.train.mode == "sync" else 0.0
                 loss = math.sin(a.shard * 7 + a.step) + 2 + 0.1 * at
                 self.feed(ev.Pushed((ev.GradientHeader(worker, a.shard, a.term, a.step, version, 4, loss),)))
+            case ev.Kind.LOSS:
+                self.feed(training_loss(worker, a.shard, a.term, a.step, version))
         if not self.granted.get(worker):
             self.feed(ev.Pulled(worker))
         return True

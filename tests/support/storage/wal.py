@@ -51,8 +51,10 @@ def state_of(snapshot: Snapshot | None) -> dict[str, Any]:
     assert snapshot.parameters is not None
     assert snapshot.engine is not None
     history = {name: column.tobytes() for name, column in (snapshot.history or {}).items()}
+    # The last version has two states: before and after its loss is scored. The log ends with the first.
+    unscored = {"phase": "train", "final_loss": None} if snapshot.engine.final_loss is not None else {}
     return {
-        "engine": repr(snapshot.engine.model_copy(update={"elapsed_s": 0.0})),
+        "engine": repr(snapshot.engine.model_copy(update={"elapsed_s": 0.0, **unscored})),
         "theta": snapshot.parameters.theta.tobytes(),
         "optimizer": {name: array.tobytes() for name, array in snapshot.parameters.optimizer_state.items()},
         "history": history,
