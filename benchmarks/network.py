@@ -90,11 +90,16 @@ def job_of(setup: Setup, steps: int) -> Job:
     return Job.from_dict(
         {
             "task": {"use": "sleeper.py:Sleeper", "options": {"size": setup.size, "seconds": setup.compute}},
-            "data": {"source": "sleeper.py:rows", "shards": setup.all_shards, "batch_size": setup.all_shards},
+            "data": {
+                "source": "sleeper.py:rows",
+                "shards": setup.all_shards,
+                "batch_size": setup.all_shards,
+                "batch_of": "shard",
+            },
             "optimizer": {"learning_rate": 0.001},
             "train": {"steps": steps},
             "wire": {"push": setup.codec, "pull": setup.codec},
-            "server": {"partitions": setup.servers},
+            "server": {"servers": setup.servers},
         }
     ).with_all_set()
 

@@ -53,7 +53,7 @@ def run_locally(job: Job, workers: int, transport: str = "auto") -> tuple[list[P
     with TemporaryFolder() as folder:
         state = folder / "state" if job.server.durability != "none" else None
         with (
-            LocalCluster(workers, folder, folder, state, transport=transport, servers=job.server.partitions) as cluster,
+            LocalCluster(workers, folder, folder, state, transport=transport, servers=job.server.servers) as cluster,
             Client(cluster.address, timeout_s=60.0) as client,
         ):
             cluster.wait_for_workers(client)
@@ -84,7 +84,7 @@ def time_rounds(
         size,
         workers,
         train={"steps": rounds},
-        server={"durability": "none", "partitions": servers},
+        server={"durability": "none", "servers": servers},
         wire={"push": wire, "pull": pull},
     )
     points, pushed, pulled = run_locally(job, workers, transport)
@@ -166,7 +166,7 @@ def constant_job(size: int, shards: int, **sections: Mapping[str, object]) -> Jo
     return Job.from_dict(
         {
             "task": {"use": f"{constant.__file__}:Constant", "options": {"size": size}},
-            "data": {"source": f"{constant.__file__}:rows", "shards": shards, "batch_size": 1},
+            "data": {"source": f"{constant.__file__}:rows", "shards": shards, "batch_size": 1, "batch_of": "shard"},
             "optimizer": {"learning_rate": 0.01},
             **sections,
         }

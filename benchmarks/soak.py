@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from paramserver import Client, Job
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.launch.local.processes import START_TIMEOUT_S
+from paramserver.system.supervisor import LocalProcess
 from paramserver.wire.tensors.layout import Array, theta_sha256
 
 #: θ has 3 MB, which is two chunks in messages.
@@ -100,6 +101,14 @@ def judge(samples: list[Sample]) -> list[str]:
         if growth > allowed:
             grew.append(f"{name} grew by {growth:.1f}")
     return grew
+
+
+class MixedCluster(LocalCluster):
+    """A cluster whose workers alternate between shared memory and TCP."""
+
+    def _start_worker(self, name: str, servers: str, transport: str) -> LocalProcess:
+        is_odd = int(name.removeprefix("worker-")) % 2
+        return super()._start_worker(name, servers, "stream" if is_odd else transport)
 
 
 class Soak:
@@ -183,7 +192,7 @@ def main() -> int:
         # The log of the supervisor has the restarts.
         sys.stderr = (folder / "said.log").open("w", encoding="utf-8")
         with (
-            LocalCluster(WORKERS, folder / "logs", folder, folder / "state", 10**6, "mixed") as cluster,
+            MixedCluster(WORKERS, folder / "logs", folder, folder / "state", 10**6) as cluster,
             Client(cluster.address, START_TIMEOUT_S, cluster.check) as client,
         ):
             cluster.wait_for_workers(client)

@@ -66,7 +66,7 @@ def job_of(file: str, **settings: object) -> Job:
     # shards.
     train = {"steps": MAX_STEPS}
     server = {"balance": "processes", **({"absent_s": 60} if settings.get("is_running") else {})}
-    sections = {"task": {"use": file}, "data": {"source": file, "shards": 1}, "script": settings}
+    sections = {"task": {"use": file}, "data": {"source": file, "shards": 1, "batch_size": 0}, "script": settings}
     return Job.from_dict({**sections, "train": train, "server": server}).with_all_set()
 
 

@@ -2,8 +2,9 @@
 
     python -m docs.generate
 
-It writes the tables of keys in docs/job-file.md, the typed keywords of `train` with their list for `help(train)`, the
-test's record of defaults, and docs/cli.md. Run it after you change a key, a command or an option of a built-in model.
+It writes the tables of keys and optimizers in docs/job-file.md, a list of features in docs/wire-format.md, the typed
+keywords of `train` with their list for `help(train)`, the test's record of defaults, and docs/cli.md. Run it after you
+change a key, an optimizer, a command or an option of a built-in model.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import inspect
 import json
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from pkgutil import resolve_name
 from types import NoneType, UnionType
@@ -23,16 +24,32 @@ from pydantic.fields import FieldInfo
 from docs.generate_cli import CLI_PAGE, cli_page
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.loading.access import Access
-from paramserver.training.settings.arguments import SECTION_OF
 from paramserver.training.settings.defaults import complete
+from paramserver.wire.job.keywords import KEYWORDS as KEY_OF
+from paramserver.wire.job.optimizer_section import OPTIMIZERS
 from paramserver.wire.job.privacy import PrivacySection
-from paramserver.wire.job.schema import SECTIONS, Job
+from paramserver.wire.job.schema import KEYS, SECTIONS, Job
 from paramserver.wire.job.section import Section
+from paramserver.wire.job.setting import (
+    LBFGS,
+    MODEL,
+    MODES,
+    MODULE,
+    ONLINE,
+    OUTSIDE_SYNC,
+    PRIVATE,
+    PROGRAM,
+    Declaration,
+    SettingsSection,
+    declarations,
+)
+from paramserver.wire.transport.features import FEATURES
 
 COMMAND = "python -m docs.generate"
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs/job-file.md"
+WIRE_PAGE = ROOT / "docs/wire-format.md"
 KEYWORDS = ROOT / "src/paramserver/training/settings/keywords.py"
 DEFAULTS = ROOT / "tests/wire/job/job_defaults.json"
 
@@ -83,21 +100,77 @@ class Settings(TypedDict, total=False):
 
 def generated_files() -> dict[Path, str]:
     """Return the text that each file should have."""
-    return {PAGE: _page(), KEYWORDS: _keywords(), DEFAULTS: _defaults(), CLI_PAGE: cli_page()}
+    return {PAGE: _page(), WIRE_PAGE: _wire_page(), KEYWORDS: _keywords(), DEFAULTS: _defaults(), CLI_PAGE: cli_page()}
 
 
 def _page() -> str:
-    """Return the page, with a new table between the marks of each section."""
+    """Return the page, with new text between each pair of marks."""
     text = PAGE.read_text(encoding="utf-8")
     for name, section in (SECTIONS | {"privacy": PrivacySection}).items():
-        start, end = f"<!-- keys of {name} -->\n", f"<!-- /keys of {name} -->\n"
-        rows = [("key", "type", "default", "allowed", "meaning"), ("---",) * 5, *_rows(name, section)]
-        table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
-        text = f"{text[: text.index(start)]}{start}{table}{text[text.index(end) :]}"
-    return text
+        header = "key", "type", "default", "allowed", "used by", "changes", "meaning"
+        text = _replace(text, f"keys of {name}", _table(header, _rows(name, section)))
+    header = "name", "options, with their defaults", "learning rate", "… of linear and sparse models", "… of `mlp`"
+    text = _replace(text, "optimizers", _table(header, _optimizer_rows()))
+    return _replace(text, "keys that replace methods", _keys_that_replace_methods())
 
 
-def _rows(name: str, section: type[Section]) -> Iterator[tuple[str, ...]]:
+def _wire_page() -> str:
+    """Return the page, with the features that its table does not explain."""
+    text = _replace(WIRE_PAGE.read_text(encoding="utf-8"), "other features", "")
+    others = ", ".join(f"`{each}`" for each in FEATURES if f"`{each}`" not in text.partition("### Features")[2])
+    return _replace(text, "other features", _paragraph(f"[The job file](job-file.md) describes the others: {others}."))
+
+
+def _replace(text: str, mark: str, new: str) -> str:
+    start, end = f"<!-- {mark} -->\n", f"<!-- /{mark} -->\n"
+    return f"{text[: text.index(start)]}{start}{new}{text[text.index(end) :]}"
+
+
+def _table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
+    return "".join(f"| {' | '.join(row)} |\n" for row in (header, ("---",) * len(header), *rows))
+
+
+def _paragraph(text: str, indent: str = "") -> str:
+    return textwrap.fill(text, 120, subsequent_indent=indent, break_on_hyphens=False) + "\n"
+
+
+def _optimizer_rows() -> Iterator[tuple[str, ...]]:
+    for name, record in OPTIMIZERS.items():
+        options = ", ".join(f"`{option} = {json.dumps(value)}`" for option, value in record.options.items())
+        own, linear, network = map(str, record.rates) if record.rates else ("none",) * 3
+        linear += "".join(f", with `{option} = {value}`" for option, value in record.linear_options.items())
+        yield f'`"{name}"`', options, own, linear, network
+
+
+def _keys_that_replace_methods() -> str:
+    lines = []
+    for method, subject in ((LBFGS, "`lbfgs`"), (ONLINE, "Learning example by example")):
+        keys = [key for key in KEYS if MODEL in key.declared.kinds and method not in key.declared.kinds]
+        names = [f"`{key.name}`" for key in keys if "sync" in key.declared.modes and not key.declared.is_option]
+        line = f"- {subject} does not support {', '.join(names)}, or the options of other optimizers."
+        lines.append(_paragraph(line, indent="  "))
+    return "".join(lines)
+
+
+def _used_by(key: str, declared: Declaration) -> str:
+    """Return the kinds of job, the modes and the optimizers that use a key."""
+    kinds = declared.kinds
+    jobs = "jobs" if MODULE in kinds else "jobs without PyTorch or JAX"
+    parts = [", ".join([jobs] * (MODEL in kinds) + ["programs"] * (PROGRAM in kinds))]
+    if declared.is_option:
+        parts.append(", ".join(f"`{name}`" for name, record in OPTIMIZERS.items() if key in record.options))
+    if declared.modes == OUTSIDE_SYNC:
+        parts.append("outside `sync`")
+    elif declared.modes != MODES:
+        # `weighted` is a case of `async`.
+        modes = [mode for mode in declared.modes if mode != "weighted" or "async" not in declared.modes]
+        parts.append(" or ".join("with `weighted`" if mode == "weighted" else f"in `{mode}`" for mode in modes))
+    if MODEL in kinds and PRIVATE not in kinds and "sync" in declared.modes:
+        parts.append("not with privacy")
+    return "; ".join(parts)
+
+
+def _rows(name: str, section: type[SettingsSection]) -> Iterator[tuple[str, ...]]:
     completed = [getattr(complete(_job(use, name == "privacy"), Access.unrestricted()), name) for use in MODELS]
     for key, field in section.model_fields.items():
         kinds = [kind for kind in _alternatives(field.annotation) if kind is not NoneType]
@@ -105,7 +178,12 @@ def _rows(name: str, section: type[Section]) -> Iterator[tuple[str, ...]]:
         types = " or ".join(TYPES[str if get_origin(kind) is Literal else get_origin(kind) or kind] for kind in kinds)
         choices = [f'`"{value}"`' for kind in kinds if get_origin(kind) is Literal for value in get_args(kind)]
         default = "required" if field.is_required() else _default([getattr(each, key) for each in completed])
-        yield f"`{key}`", types, default, ", ".join([*choices, *_bounds(field)]), _description(section, key)
+        declared = declarations(section)[key]
+        if declared.is_option:
+            default = "by optimizer"
+        changes = declared.changes.value + ("; `set`" if declared.can_set else "")
+        allowed = ", ".join([*choices, *_bounds(field)])
+        yield f"`{key}`", types, default, allowed, _used_by(key, declared), changes, _description(section, key)
 
 
 def _job(use: str, is_private: bool) -> Job:
@@ -151,7 +229,10 @@ def _link(path: re.Match[str]) -> str:
 def _keywords() -> str:
     """Return the module with the class `Settings`."""
     groups: dict[str, dict[str, str]] = {}
-    for key, name in SECTION_OF.items():
+    for key, (name, *_) in KEY_OF.items():
+        # `train` has an argument `servers`, and `optimizer` is also a section.
+        if key in ("servers", "optimizer") or MODEL not in KEY_OF[key].declared.kinds:
+            continue
         kind = _type_in_call(SECTIONS[name].model_fields[key].annotation)
         groups.setdefault(f"Section `{name}`", {})[key] = f"{kind} | {OBJECTS[key]}" if key in OBJECTS else kind
     groups["Options of built-in models"] = {
@@ -203,7 +284,7 @@ def _defaults() -> str:
     """Return the record of defaults with today's keys. A recorded value stays, so that a test notices a change."""
     recorded = json.loads(DEFAULTS.read_text(encoding="utf-8"))
     current = _job("mlp", is_private=True).model_dump(
-        mode="json", exclude={"task", "versions", "project", "script", "program"}
+        mode="json", exclude={"task", "versions", "project", "script", "program", "online"}
     )
     merged = {
         section: {key: recorded.get(section, {}).get(key, value) for key, value in values.items()}

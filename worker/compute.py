@@ -131,6 +131,8 @@ class GradientComputation:
         self.sampling_key = b""
         #: Shard, step and batch from the last call of `keys`, kept for the gradient that is computed next.
         self._batch: tuple[int, int, Batch] | None = None
+        #: None before `initial`.
+        self._needs_all_rows: bool | None = None
         self._online: OnlineLearning | None = None
         #: The scoring passes that wait for embedding rows, by shard.
         self._scoring: dict[int, ScoringPass] = {}
@@ -195,7 +197,15 @@ class GradientComputation:
         blocks = shard_data.full_batch_blocks
         # Use evenly spaced rows instead of a batch that is too large, since the first block may be unlike the rest.
         batch = shard_data.batch_of(np.arange(0, shard_data.rows, len(blocks)), 0) if blocks else self.batch(shard, 0)
-        return first_parameters(self.model, self.tables, self.data, batch)
+        theta, self._needs_all_rows = first_parameters(self.model, self.tables, self.data, batch)
+        return theta
+
+    def needs_all_rows(self, shard: int) -> bool:
+        """Return whether the model computes the first rows of a table; `shard` is as for `initial`."""
+        if self._needs_all_rows is None:
+            # This process replaces one that died after `initial`.
+            self.initial(shard)
+        return bool(self._needs_all_rows)
 
     def batch(self, shard: int, step: int) -> Batch:
         """Return the batch of (shard, step)."""

@@ -20,9 +20,10 @@ from paramserver.wire.tensors.embeddings import Table
 from paramserver.worker.data.job_data import JobData
 
 
-def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batch: Batch) -> Params:
-    """Return the first θ, computed from the seed and a shard's first batch, or taken from `task.start`.
+def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batch: Batch) -> tuple[Params, bool]:
+    """Return the first θ, and whether the model has computed rows of a table, which then must never be removed.
 
+    θ is computed from the seed and a shard's first batch, or taken from `task.start`.
     An embedding table with initial rows is returned as two tensors; others start empty. See `tensor_names`.
 
     Raises:
@@ -36,11 +37,12 @@ def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batc
         batch = replace(batch, x=np.zeros_like(batch.x), y=np.zeros_like(batch.y), numbers=None, examples=None)
     initial = data.dataset.initial_parameters(rng, batch, data.stats)
     _check_settings(job, model, tables, initial)
+    needs_all_rows = not tables.keys().isdisjoint(initial)
     if not tables:
         check_predictions(model, initial, batch)
     if earlier is not None:
         initial = earlier.parameters(job, model, data.stats, data.moments, initial)
-    return with_tables_apart(tables, initial)
+    return with_tables_apart(tables, initial), needs_all_rows
 
 
 def _check_settings(job: Job, model: Model, tables: dict[str, Table], initial: Params) -> None:

@@ -61,10 +61,12 @@ class Reporter:
 
     async def _send_first_parameters(self, assignment: pb.Assignment) -> None:
         computation = self.computation
-        arrays, is_divided = await self.runner.in_thread(
-            lambda: (computation.initial(assignment.shard), computation.divides_validation())
+        shard = assignment.shard
+        arrays, is_divided, needs_all_rows = await self.runner.in_thread(
+            lambda: (computation.initial(shard), computation.divides_validation(), computation.needs_all_rows(shard))
         )
-        await send_initial(self.servers, assignment, computation.job, computation.tables, arrays, is_divided)
+        job, tables = computation.job, computation.tables
+        await send_initial(self.servers, assignment, job, tables, arrays, is_divided, needs_all_rows)
         del arrays
         release_free_memory()
 

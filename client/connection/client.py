@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import threading
 import time
@@ -46,6 +47,7 @@ from paramserver.wire.errors import (
     RequestError,
     Unreachable,
 )
+from paramserver.wire.job.keywords import to_job_value
 from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
@@ -85,6 +87,13 @@ class Checkpoint(NamedTuple):
     version: int
     theta_sha256: str
     file: str
+
+
+class SettingsChange(NamedTuple):
+    """A job after `set`, and the last version of θ that was made with its earlier settings."""
+
+    job: Job
+    version: int
 
 
 class ControlClient:
@@ -200,7 +209,7 @@ class ControlClient:
         client uploads the newest snapshot in `state`. You can repeat the call safely.
 
         Args:
-            job: the job as it was submitted. It may be longer, have another `server.partitions`, and its files may
+            job: the job as it was submitted. It may be longer, have other settings of operation, and its files may
                 have other names and versions. None: the job as the server has saved it.
             job_id: its id or its name.
             state: the folder `state` of a run directory, with the snapshots of a local run or a `SnapshotCopier`.
@@ -226,8 +235,7 @@ class ControlClient:
 
         @cache
         def divided() -> list[Snapshot]:
-            assert job is not None
-            return repartition(snapshots, job.server.partitions, state)
+            return repartition(snapshots, self._count_servers(self.absent_s), state)
 
         def attempt(_left_s: float) -> bool:
             if self._control.Resume(iter([first])).resumed:
@@ -244,6 +252,10 @@ class ControlClient:
         except (RequestError, Busy):
             self._job_id, self._sent = before
             raise
+
+    def _count_servers(self, absent_s: float | None) -> int:
+        """Return the number of servers that share the parameters."""
+        return len(self._status("", self._retry(absent_s)).partitions) or 1
 
     def _upload(self, first: pb.ResumeRequest, snapshots: Sequence[Snapshot]) -> bool:
         """Send a request to resume with a snapshot for each server, and return whether the server has resumed."""
@@ -265,6 +277,10 @@ class ControlClient:
 
     def _prepare(self, job: Job, job_id: str, absent_s: float | None = None) -> Job:
         """Return the job as the server gets it from `submit` and `resume`. `paramserver.Client` extends this step."""
+        if job.server.servers > 1 and (count := self._count_servers(absent_s)) != job.server.servers:
+            log.warning(
+                "servers = %d is ignored: the job runs on the %d at %s", job.server.servers, count, self.address
+            )
         return self.send_files(job, job_id, absent_s)
 
     def send_files(self, job: Job, job_id: str, absent_s: float | None = None) -> Job:
@@ -466,35 +482,29 @@ class ControlClient:
             raise NotReady(f"job {status.name} was resumed, and is waiting for its turn")
         return pulled, status
 
-    def set_policy(
-        self,
-        mode: str | None = None,
-        *,
-        backup_workers: int | None = None,
-        staleness: int | None = None,
-        max_delay: int | None = None,
-    ) -> Job:
-        """Change the policy of the running job and return the changed job.
+    def set(self, job: str = "", **settings: str | float | None) -> SettingsChange:
+        """Change settings of the running job, which may be a program's. Return when the change is on disk.
 
-        Arguments that are left out keep their value. θ does not change. Workers repeat the steps in progress.
+        θ and the optimizer's state stay as they are. If the mode or one of its keys changes, workers repeat the steps
+        in progress. The job still continues with the settings that it was submitted with, and then keeps the changes.
+
+        Args:
+            job: its name or id; by default the job of this client, or else the current job.
+            settings: `learning_rate`, `table_max_rows`, `table_max_age`, `mode`, `backup_workers`, `staleness` or
+                `max_delay`. See docs/job-file.md#changing-settings.
 
         Raises:
-            RequestError: if a value is out of range. Nothing is changed then.
-            NotReady: if no job is running.
-            NotSaved: if the policy has changed, but the server could not write that to disk.
+            RequestError: if a setting cannot change, or its value is invalid. Nothing is changed then.
+            NotReady: if the job is not running.
+            NotSaved: if the settings have changed, but the server could not write that to disk.
         """
-        for name, value in (("backup_workers", backup_workers), ("staleness", staleness), ("max_delay", max_delay)):
-            if value is not None and not 0 <= value < 2**63:
-                raise RequestError(f"{name} = {value}: allowed are 0 to {2**63 - 1}")
-        request = pb.SetPolicyRequest(
-            mode=mode,
-            backup_workers=backup_workers,
-            staleness=staleness,
-            max_delay=max_delay,
-            job_id=self._job_id,
-            user=user_and_host(),
-        )
-        return Job.from_json(self._call("SetPolicy", request).job_json)
+        values = {name: to_job_value(value) for name, value in settings.items() if value is not None}
+        for name, value in values.items():
+            if not isinstance(value, str | int | float):
+                raise RequestError(f"{name} is {value!r:.80}, but must be a number or a name")
+        request = pb.SetRequest(changes_json=json.dumps(values), job_id=job or self._job_id, user=user_and_host())
+        response = self._call("Set", request)
+        return SettingsChange(Job.from_json(response.job_json), response.version)
 
     def checkpoint(self) -> Checkpoint:
         """Make the server write a snapshot of the job now, and return when it is on disk.

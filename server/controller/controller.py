@@ -16,6 +16,7 @@ from paramserver.server.controller.remote.pending import CompletePush, PendingTe
 from paramserver.server.controller.remote.queries import NormQuery, ResultQuery
 from paramserver.server.controller.remote.remote_partition import Answer, RemotePartition
 from paramserver.server.controller.running_job import WorkerStateSaver
+from paramserver.server.controller.settings import check_changes
 from paramserver.server.controller.statistics.job_statistics import JobStatistics
 from paramserver.server.controller.timeline import Timeline
 from paramserver.server.engine import events as ev
@@ -37,7 +38,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import failure_kind
 from paramserver.wire.job.methods import Loader, resolve
 from paramserver.wire.job.privacy import derived_key
-from paramserver.wire.job.schema import MAX_STEPS, Job
+from paramserver.wire.job.schema import MAX_STEPS, Changed, Job
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.transport.framing import encode
 
@@ -86,6 +87,12 @@ class Controller:
     ) -> None:
         self.job_id = start.job_id
         self.submitted = start.job
+        #: The values that clients have set since then.
+        self.changes = start.changes
+        #: The version of θ at the last change.
+        self.changed_at = start.version
+        #: `changes`, with those that still wait in the inbox.
+        self._requested_changes = start.changes
         self.submitted_by = start.submitted_by
         self.owner = ROOT
         #: Seeds the batches and the noise of a private job. It may be stored only in snapshots.
@@ -388,18 +395,26 @@ class Controller:
                     partition.keep_best(effect)
             case ev.Validated():
                 self.history.record_validation(effect, self.engine.validation.state.best_version)
-            case ev.SwitchPolicy(train):
-                for partition in partitions:
-                    partition.switch_policy(train)
-                for session in self.sessions.values():
-                    discard_push(session, self.engine)
-                if self.wal is not None:
-                    # Pause logging until the next snapshot starts a new segment: a segment cannot mix policies.
-                    self.wal.pause()
+            case ev.ChangeSettings():
+                self._change_settings(effect)
             case ev.BeginFinalLoss():
                 self.timeline.record_job_end(self._now)
             case ev.End():
                 self._check_and_end(effect)
+
+    def _change_settings(self, change: ev.ChangeSettings) -> None:
+        is_new_policy = change.job.train != self.job.train
+        self.changes = change.changes
+        self.changed_at = self.engine.version
+        for remote in self.remotes:
+            remote.change_settings(change)
+        self.partition.change_settings(change)
+        if is_new_policy:
+            for session in self.sessions.values():
+                discard_push(session, self.engine)
+        if self.wal is not None:
+            # Pause logging until the next snapshot starts a new segment: a segment cannot mix settings.
+            self.wal.pause()
 
     def _prepare_remotes(self) -> None:
         """Wait until the other servers expect the first parameters."""
@@ -465,7 +480,7 @@ class Controller:
 
     @property
     def job(self) -> Job:
-        """The job with its current policy."""
+        """The job with its current settings."""
         return self.partition.job
 
     @property
@@ -535,16 +550,22 @@ class Controller:
             return [disk]
         return self.engine.waits(now)
 
-    def set_policy(self, changes: Mapping[str, str | int]) -> None:
-        """Continue under another policy; `changes` are keys of the job's train section.
+    def change_settings(self, values: Changed) -> None:
+        """Continue with other values of keys that `set` can change.
 
         Raises:
             JobError: if the job would be invalid. Nothing changes then.
+            NotReady: see `check_changes`.
         """
-        sections = self.job.model_dump()
-        sections["train"] |= changes
-        job = Job.from_dict(sections)
-        self.feed(ev.PolicyChanged(job.train, resolve(job, self._load)))
+        changes = {**self._requested_changes, **values}
+        job = self.submitted.with_changes(changes)
+        check_changes(job, values, self.engine, self.partition)
+        event = ev.SettingsChanged(job, changes, resolve(job, self._load))
+        if changes == self._requested_changes:
+            # A request that is repeated after a lost answer still learns when the change happened.
+            return
+        self._requested_changes = changes
+        self.feed(event)
 
     def snapshot(self, is_brief: bool = False, on_disk: bool = False) -> Snapshot:
         """Copy what this server needs for a restart. Call this only between events.
@@ -555,9 +576,8 @@ class Controller:
         if self.last_state is not None:
             return self.last_state
         state = self.engine.state(self.clock())
-        train = None if self.job is self.submitted else self.job.train
         without_parameters = Snapshot(
-            self.job_id, self.submitted, state, train=train, submitted_by=self.submitted_by, secret=self.secret
+            self.job_id, self.submitted, state, changes=self.changes, submitted_by=self.submitted_by, secret=self.secret
         )
         if state is None or self.store is None:
             return without_parameters

@@ -5,7 +5,7 @@ A worker loses its shards to other workers when
 1. its connection breaks, which takes effect at once (`Left`; `app.OPTIONS` detects dead connections),
 2. it was silent for longer than `Deadlines.silence_timeout_s`,
 3. it has computed for longer than `Deadlines.compute_timeout_s` and another worker can replace it,
-4. it failed, or broke the protocol `server.max_bad_pushes` times.
+4. it failed, or broke the protocol `failures.MAX_BAD_PUSHES` times.
 
 A job fails if a shard has had no worker for `server.absent_s`, or if its worker has been late for that long and no
 other worker could replace it. A worker whose tensors are in transit is neither silent nor late, however slow its link.

@@ -112,6 +112,8 @@ class Engine:
         self.failure = ""
         #: False if the only worker is the user's own thread, whose name means nothing to the user.
         self.names_workers = True
+        #: See `Initialised`.
+        self.needs_all_rows = False
 
         self.total_steps = 0
         #: 0 until the statistics of all shards have arrived.
@@ -323,8 +325,8 @@ class Engine:
                     self._finish_training(ending, effects, now)
             case ev.SearchEnded(ending):
                 self._finish_training(ending, effects, now)
-            case ev.PolicyChanged():
-                self._change_policy(event, effects)
+            case ev.SettingsChanged():
+                self._change_settings(event, effects)
             case ev.StopRequested(reason, cause):
                 self._settle(effects)
                 self._end("stopped", Ending(cause, reason), effects, now)
@@ -381,12 +383,17 @@ class Engine:
             worker.record_turn(turn, now - worker.assigned_at)
             self.seconds.add(turn)
 
-    def _change_policy(self, event: ev.PolicyChanged, effects: list[Effect]) -> None:
+    def _change_settings(self, event: ev.SettingsChanged, effects: list[Effect]) -> None:
+        before = self.job
+        self.job = event.job
+        if self.job.train != before.train:
+            self._change_policy(event.methods, counts_updates(before), effects)
+        effects.append(ev.ChangeSettings(event.job, event.changes))
+
+    def _change_policy(self, methods: Methods, was_counting_updates: bool, effects: list[Effect]) -> None:
         """Continue under another policy from the current θ. Steps that are not applied yet are computed again."""
-        was_counting_updates = counts_updates(self.job)
-        self.job = self.job.model_copy(update={"train": event.train})
-        self.policy = policies.make_policy(event.train, event.methods, len(self.shards), self.job.data.sites)
-        self.weighting = Weighting(event.train, self.clocks, self.shards)
+        self.policy = policies.make_policy(self.job.train, methods, len(self.shards), self.job.data.sites)
+        self.weighting = Weighting(self.job.train, self.clocks, self.shards)
         if not was_counting_updates:
             # So far, `step` has included the empty pushes.
             self._empty_pushes = 0
@@ -399,7 +406,6 @@ class Engine:
         self._balance.reset()
         for shard in self.shards:
             shard.recalled = shard.busy and self.phase == "train"
-        effects.append(ev.SwitchPolicy(event.train))
 
     def _prepare_statistics(self, event: ev.Event, effects: list[Effect], now: float) -> None:
         """Skip the statistics of a program, which has no data source, or choose the sites once all are present."""
@@ -427,6 +433,7 @@ class Engine:
         self.train_started = now
         self.leases.start_training(now)
         self.validation.is_divided = event.divides_validation and not self.job.data.sites
+        self.needs_all_rows = event.needs_all_rows
 
     def _begin_phase(self, phase: str) -> None:
         self.phase = phase
@@ -607,6 +614,7 @@ class Engine:
             small_gradients=self._stop_rule.small_gradients,
             validation=self.validation.state,
             divides_validation=self.validation.is_divided,
+            needs_all_rows=self.needs_all_rows,
             sites=self.sites.chosen,
         )
 
@@ -638,6 +646,7 @@ class Engine:
         validation = Validation(job, engine.steps_per_epoch, state.validation, engine.total_epochs)
         engine._scorer = Scorer(validation, state.final_loss)
         engine.validation.is_divided = state.divides_validation
+        engine.needs_all_rows = state.needs_all_rows
         engine.sites = Sites(job, engine.leases, state.sites)
         engine.train_started = now - state.elapsed_s
         engine.ended_at = now if engine.ended else math.nan

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from paramserver.v1.paramserver_pb2 import ScoreSums
 from paramserver.wire.job.methods import Methods
-from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.job.schema import Changed, Job
 from paramserver.wire.job.states import Cause, Ending
 from paramserver.wire.tensors.sum_tree import Node
 
@@ -182,6 +182,8 @@ class Initialised(NamedTuple):
     term: int
     #: Whether the validation data has a part for each shard.
     divides_validation: bool = False
+    #: Whether the model has computed the first rows of a table, so that no row may be removed.
+    needs_all_rows: bool = False
 
 
 class Scored(NamedTuple):
@@ -254,10 +256,14 @@ class SearchEnded(NamedTuple):
     ending: Ending
 
 
-class PolicyChanged(NamedTuple):
-    """A client switches the policy; `train` is the new section, and `methods` are the objects that it names."""
+class SettingsChanged(NamedTuple):
+    """A client has changed settings of the job."""
 
-    train: TrainSection
+    #: The job with the new settings.
+    job: Job
+    #: All values that clients have set since the job was submitted.
+    changes: Changed
+    #: The objects that `job` names.
     methods: Methods
 
 
@@ -309,7 +315,7 @@ Event = (
     | Failed
     | Measured
     | SearchEnded
-    | PolicyChanged
+    | SettingsChanged
     | StopRequested
     | Broken
     | Unusable
@@ -435,10 +441,14 @@ class Validated(NamedTuple):
     elapsed_s: float
 
 
-class SwitchPolicy(NamedTuple):
-    """The policy has changed. Discard all gradients that are not applied yet; their steps are computed again."""
+class ChangeSettings(NamedTuple):
+    """Use the settings of `job` from the next update on; see `SettingsChanged`.
 
-    train: TrainSection
+    If its policy differs, discard all gradients that are not applied yet. Their steps are computed again.
+    """
+
+    job: Job
+    changes: Changed
 
 
 class CombineStats(NamedTuple):
@@ -474,7 +484,7 @@ Effect = (
     | Progress
     | Keep
     | Validated
-    | SwitchPolicy
+    | ChangeSettings
     | CombineStats
     | SkipStats
     | BeginFinalLoss

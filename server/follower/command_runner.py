@@ -27,7 +27,7 @@ from paramserver.snapshots.snapshot import Snapshot, versions_compatible
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, StateError
 from paramserver.wire.job.methods import BUILT_IN
-from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.job.schema import Changed, Job
 from paramserver.wire.transport.framing import encode
 
 log = logging.getLogger(__name__)
@@ -56,8 +56,9 @@ class CommandRunner:
         term: int,
     ) -> None:
         self.job_id = job_id
-        #: The job as submitted; `job` has the current policy.
+        #: The job as submitted; `job` also has the `changes` that clients have made since then.
         self.submitted = job
+        self.changes: Changed = {}
         self.partition = Partition(partition, job, BUILT_IN, sessions)
         self.engine = FollowerEngine(job, term)
         #: None if gradients are not logged.
@@ -74,7 +75,7 @@ class CommandRunner:
 
     @property
     def job(self) -> Job:
-        """The job with its current policy."""
+        """The job with its current settings."""
         return self.partition.job
 
     @property
@@ -86,8 +87,7 @@ class CommandRunner:
         """Copy what a restart needs; for the arguments see `Controller.snapshot`."""
         is_still = is_brief or self.engine.ended
         parameters = None if self.store is None else copy_parameters(self.store, is_still, on_disk)
-        train = None if self.job is self.submitted else self.job.train
-        return Snapshot(self.job_id, self.submitted, self.engine.state(), parameters, train=train)
+        return Snapshot(self.job_id, self.submitted, self.engine.state(), parameters, changes=self.changes)
 
     def restore_version(self, directory: StateDirectory | None, version: int, total_steps: int = 0) -> None:
         """Restore a new runner to a version, from a snapshot and the write-ahead log.
@@ -102,8 +102,8 @@ class CommandRunner:
         if directory is None or snapshot is None or snapshot.job_id != self.job_id:
             raise NotReady(f"no snapshot leads to version {version} of job {self.job_id} any more")
         self.restore(snapshot, total_steps)
-        for record, train in records(snapshot.version, segments(directory.path, directory.tag), version):
-            self.switch_policy(train)
+        for record, changes in records(snapshot.version, segments(directory.path, directory.tag), version):
+            self.change_settings(changes)
             self.partition.hold_logged(record.header.shard, record.values)
             self.engine.replay(record.header)
             self.command(ev.Apply(record.version, record.step, (record.header,), record.squares, record.weight))
@@ -117,8 +117,7 @@ class CommandRunner:
         Raises:
             StateError: if the snapshot belongs to another server or job.
         """
-        if snapshot.train is not None:
-            self.switch_policy(snapshot.train)
+        self.change_settings(snapshot.changes)
         if (state := snapshot.engine) is None or snapshot.parameters is None:
             return
         state = state.model_copy(update={"total_steps": total_steps or state.total_steps})
@@ -177,10 +176,10 @@ class CommandRunner:
         """Carry out a command of the coordinator."""
         self._carry_out(self.engine.command(command))
 
-    def switch_policy(self, train: TrainSection) -> None:
-        """Switch the policy before any worker has joined."""
-        if train != self.job.train:
-            self.command(ev.SwitchPolicy(train))
+    def change_settings(self, changes: Changed) -> None:
+        """Continue with the job as submitted, and these changes."""
+        if changes != self.changes:
+            self.command(ev.ChangeSettings(self.submitted.with_changes(changes), changes))
 
     def on_message(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """Handle a message of a worker.
@@ -290,9 +289,10 @@ class CommandRunner:
             case ev.Broken(reason):
                 self._failure_reason = reason
                 self.feed(effect)
-            case ev.SwitchPolicy(train):
+            case ev.ChangeSettings():
+                self.changes = effect.changes
                 # Keep the held gradients: on a follower, they may still be part of an update.
-                partition.switch_policy(train, keeps_gradients=True)
+                partition.change_settings(effect, keeps_gradients=True)
                 if self.wal is not None:
                     self.wal.pause()
             case ev.End(_, reason):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import time
 from collections.abc import Callable, Iterator
@@ -21,7 +22,7 @@ from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.snapshots.snapshot import Snapshot, versions_compatible
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, ParamserverError, ProtocolError, StateError, Unreachable
-from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.job.schema import Job
 from paramserver.wire.progress import ReadProgress, observing
 from paramserver.wire.security.ownership import KeyIdentity
 from paramserver.wire.tensors.partitions import Place
@@ -153,9 +154,8 @@ class Follower(WorkerHost):
                 self.runner.command(read_apply(command.apply))
             case "sum_up":
                 self.runner.command(Measure(read_apply(command.sum_up.apply)))
-            case "restage":
-                train = TrainSection.model_validate_json(command.restage.train_json)
-                self.runner.command(ev.SwitchPolicy(train))
+            case "change":
+                self.runner.change_settings(json.loads(command.change.changes_json))
             case "keep":
                 with observing(self._keep_alive):
                     self.runner.command(ev.Keep(command.keep.version, command.keep.is_extra))
@@ -215,7 +215,7 @@ class Follower(WorkerHost):
             runner.partition.use_folder(self._directory.path)
         if begin.HasField("best"):
             runner.return_to_best(begin.best)
-        runner.switch_policy(TrainSection.model_validate_json(begin.train_json))
+        runner.change_settings(json.loads(begin.changes_json or "{}"))
         if directory is not None:
             version = begin.version if begin.HasField("version") else None
             if received_snapshot is None:

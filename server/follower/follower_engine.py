@@ -29,7 +29,7 @@ class Measure(NamedTuple):
 
 
 #: A command of the coordinator. Commands are carried out in order. The `.proto` file describes the last three.
-Command = ev.Apply | Measure | ev.SwitchPolicy | ev.End | ev.Keep | pb.Save | pb.Capture | pb.Check
+Command = ev.Apply | Measure | ev.ChangeSettings | ev.End | ev.Keep | pb.Save | pb.Capture | pb.Check
 
 
 class Fetch(NamedTuple):

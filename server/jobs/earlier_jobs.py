@@ -65,7 +65,7 @@ class EarlierJobs:
             return None
         local = await asyncio.get_running_loop().run_in_executor(None, self._directory.read_finished, job_id)
         self._followers.check()
-        if local is None or local.parameters is None or local.job.server.partitions != 1 + len(self._followers.remotes):
+        if local is None or local.parameters is None or local.job.server.servers != 1 + len(self._followers.remotes):
             return None
         parts = [describe_part(local)]
         for part in await asyncio.gather(*(remote.finished(job_id) for remote in self._followers.remotes)):

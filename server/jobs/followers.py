@@ -7,6 +7,7 @@ version that they can all restore. So recovery works the same way, whichever ser
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import random
@@ -254,13 +255,13 @@ async def begin_on_remotes(
     """
     engine = controller.engine
     best = engine.validation.state.best_version
-    # Send the policy and, below, the job's end explicitly: the followers' snapshots may predate both.
+    # Send the changed settings and, below, the job's end explicitly: the followers' snapshots may predate both.
     begin = pb.Begin(
         job_id=controller.job_id,
         job_json=controller.submitted.to_json(),
         version=version,
         term=engine.term,
-        train_json=controller.job.train.to_json(),
+        changes_json=json.dumps(controller.changes),
         source=source,
         total_steps=engine.total_steps,
         best=best,

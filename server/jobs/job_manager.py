@@ -7,7 +7,7 @@ import gc
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -52,6 +52,7 @@ from paramserver.wire.errors import (
     did_you_mean,
 )
 from paramserver.wire.job.methods import Loader, load_nothing
+from paramserver.wire.job.schema import Changed
 from paramserver.wire.limits import QUOTA_GB
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.ownership import KeyIdentity
@@ -137,7 +138,7 @@ class JobManager(WorkerHost):
         self._is_replacing = False
         #: Whether the job waits because a server has lost its part of the state.
         self.lacks_state = False
-        #: Set and replaced when the job starts, ends or changes its policy, to wake watchers.
+        #: Set and replaced when the job starts, ends or changes its settings, to wake watchers.
         self.changed = asyncio.Event()
         if directory is None or snapshot is None:
             self.queue.advance()
@@ -302,8 +303,8 @@ class JobManager(WorkerHost):
         """Whether results outlast the start of the next job."""
         return self.directory is not None
 
-    async def set_policy(self, changes: Mapping[str, str | int]) -> Controller:
-        """Switch the policy of the running job, and return the job.
+    async def change_settings(self, values: Changed) -> tuple[Controller, int]:
+        """Change settings of the running job. Return the job, and the last version of θ with the old settings.
 
         Raises:
             JobError: if the job would be invalid. Nothing changes then.
@@ -314,10 +315,10 @@ class JobManager(WorkerHost):
         controller = as_training(self.controller)
         if controller.engine.is_scoring_result:
             raise NotReady("the job has finished training, and only scores its result")
-        controller.set_policy(changes)
+        controller.change_settings(values)
         await controller.inbox.until_handled()
         self.on_job_changed()
-        return controller
+        return controller, controller.changed_at
 
     @asynccontextmanager
     async def pin_snapshot(self) -> AsyncIterator[None]:

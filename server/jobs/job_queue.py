@@ -11,7 +11,7 @@ from typing import Protocol
 
 from paramserver.server.controller.running_job import RunningJob, is_given_up
 from paramserver.server.engine import events as ev
-from paramserver.server.jobs.durability.continuation import check_same_problem, continued_snapshot
+from paramserver.server.jobs.durability.continuation import check_can_continue, continued_snapshot
 from paramserver.server.jobs.durability.persistence import Persistence
 from paramserver.server.jobs.earlier_jobs import EarlierJobs
 from paramserver.server.jobs.followers import Followers
@@ -21,7 +21,7 @@ from paramserver.server.jobs.quotas import Quotas
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import Busy, JobError, NotReady, ParamserverError, RequestError, StateError, Unreachable
-from paramserver.wire.job.identity import differences, identity_of
+from paramserver.wire.job.identity import why_cannot_continue
 from paramserver.wire.job.schema import Job
 from paramserver.wire.limits import MAX_TEXT_CHARS
 
@@ -133,9 +133,7 @@ class JobQueue:
 
     def _check_only_job(self, job_id: str, job: Job) -> None:
         if self.is_for_one_job and (controller := self._manager.controller) is not None and controller.job_id != job_id:
-            differing = (
-                "; ".join(differences(identity_of(controller.submitted), identity_of(job))) or "it has another name"
-            )
+            differing = "; ".join(why_cannot_continue(controller.submitted, job)) or "it has another name or length"
             raise RequestError(
                 f"this server belongs to a single run, and your job differs from it: {differing}. To add this machine, "
                 "use the same files and arguments, or run `paramserver work --accept-code`"
@@ -170,7 +168,7 @@ class JobQueue:
             return True
         if manager.lacks_state and (controller := self._current(job_id)) is not None and steps >= 0:
             # A server has lost its part, so only the client's snapshot can help.
-            check_same_problem(controller.submitted, job)
+            check_can_continue(controller.submitted, job)
             if not uploaded_snapshots:
                 return False
             _checked_continuation(uploaded_snapshots[0], job)
@@ -196,7 +194,7 @@ class JobQueue:
         manager.followers.check()
         manager.kinds.check_job(job)
         if (controller := self._current(job_id)) is not None:
-            check_same_problem(controller.submitted, job)
+            check_can_continue(controller.submitted, job)
             # A job without parameters has -1 finished steps, as its snapshot would.
             finished_steps = controller.engine.step if controller.engine.phase == "train" else -1
             is_up_to_date = not controller.engine.ended and finished_steps >= steps
@@ -470,7 +468,7 @@ def _log_start(record: JobRecord, initial_snapshot: Snapshot) -> None:
 
 
 def _checked_continuation(snapshot: Snapshot, job: Job) -> Snapshot:
-    check_same_problem(snapshot.job, job)
+    check_can_continue(snapshot.job, job)
     return continued_snapshot(snapshot, job)
 
 

@@ -51,13 +51,8 @@ class JobKinds:
         """
         if job.is_script and self.place.partitions > 1:
             raise RequestError(f"a script needs a single server, but this is {self.place}: start one without --peers")
-        if job.is_script and (job.stop.max_seconds or job.stop.tolerance or job.stop.target_loss is not None):
-            raise RequestError("a script decides by itself when to stop: remove the section `stop` from its job")
-        if job.server.partitions != self.place.partitions:
-            raise RequestError(
-                f"server.partitions = {job.server.partitions}, but this is {self.place}: "
-                f"allowed here is {self.place.partitions}, so pass --servers {self.place.partitions}"
-            )
+        if job.server.servers != self.place.partitions:
+            raise RequestError(f"the job was saved for {job.server.servers} servers, but this is {self.place}")
         resolve(job, self.load)
 
     def check_worker(self, join: pb.Join, key: KeyIdentity) -> None:

@@ -31,7 +31,7 @@ class SavedResult:
     job_id: str
     #: The settings as they were submitted.
     submitted: Job
-    #: The settings with the last policy.
+    #: The job with its last settings.
     job: Job
     #: The key to which the job belongs.
     owner: str

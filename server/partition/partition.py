@@ -19,7 +19,7 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, ProtocolError, StateError
 from paramserver.wire.job.methods import Methods
-from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 
 log = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ class Partition:
 
     Args:
         number: the position of this range in θ, from 0.
-        job: the job, with its current policy.
+        job: the job, with its current settings.
         sessions: the workers that are connected to this server, by name.
     """
 
@@ -102,7 +102,9 @@ class Partition:
             return outcome
         self.store = outcome
         self.store.scratch_folder = self._scratch_folder
-        return ev.Initialised(session.name, initial.shard, initial.term, initial.divides_validation)
+        return ev.Initialised(
+            session.name, initial.shard, initial.term, initial.divides_validation, initial.needs_all_rows
+        )
 
     def hold(self, received: Received) -> None:
         """Keep a gradient until an update names it. It replaces an earlier one of the same shards."""
@@ -133,13 +135,14 @@ class Partition:
         assert self.store is not None
         self.store.keep_best(keep.version, keep.is_extra)
 
-    def switch_policy(self, train: TrainSection, keeps_gradients: bool = False) -> None:
-        """Continue under another policy; discard the gradients that are held unless `keeps_gradients` is set."""
-        self.job = self.job.model_copy(update={"train": train})
+    def change_settings(self, change: ev.ChangeSettings, keeps_gradients: bool = False) -> None:
+        """Continue with other settings. Another policy discards held gradients, unless `keeps_gradients` is set."""
+        keeps_gradients = keeps_gradients or change.job.train == self.job.train
+        self.job = change.job
         if self.store is None:
             return
         was_volatile = self.store.is_volatile
-        self.store.switch_policy(self.job, keeps_gradients)
+        self.store.change_settings(self.job, keeps_gradients)
         for session in self._sessions.values():
             # Force the layout to be resent, since it tells the worker how to read θ from shared memory.
             if session.memory is not None and self.store.is_volatile != was_volatile:

@@ -235,13 +235,14 @@ class Store:
             return [vector]
         return [vector[start : start + self.block] for start in range(0, vector.size, self.block)]
 
-    def switch_policy(self, job: Job, keeps_gradients: bool = False) -> None:
-        """Continue under the policy of `job`; discard pending gradients unless `keeps_gradients` is set."""
+    def change_settings(self, job: Job, keeps_gradients: bool = False) -> None:
+        """Continue with the settings of `job`; discard pending gradients unless `keeps_gradients` is set."""
+        self.updater.change_settings(job)
         self.is_volatile = _is_volatile(job)
         if not keeps_gradients:
             self.incoming.held.clear()
         if self.tables is not None:
-            self.tables.switch_policy(job, keeps_gradients)
+            self.tables.change_settings(job, self.version, keeps_gradients)
 
     def measure(self, headers: Sequence[GradientHeader]) -> tuple[Array, list[float]]:
         """Return this server's share of the squared norm of the next update's gradient.

@@ -65,6 +65,7 @@ class Updater:
         self._total_steps = total_steps
         if fuse is None:
             fuse = kernels.AVAILABLE and layout.size >= MIN_COMPILED_SIZE
+        self._fuse = fuse
         if methods.optimizer is None:
             self._optimizer = make_optimizer(job.optimizer, fuse)
         else:
@@ -94,6 +95,11 @@ class Updater:
         rows = self._optimizer.scratch_rows
         #: A gradient block and scratch for each thread.
         self._buffers = [(np.empty(block, layout.dtype), np.empty((rows, block), layout.dtype)) for _ in self.shares]
+
+    def change_settings(self, job: Job) -> None:
+        """Use the learning rate of `job` from the next update on. The optimizer keeps its state."""
+        self._job = job
+        self._group_ranges = group_ranges_by_block(job.optimizer, self._layout, self._block_ranges, self._fuse)
 
     def gradient(self, blocks: GradientBlocks, headers: Sequence[GradientHeader]) -> Array:
         """Combine the shards' gradients into one vector. For robust aggregation, each gradient is a term."""
@@ -245,7 +251,7 @@ def update_scalars(
     delay = version - 1 - min(header.version for header in headers)
     staleness_factor = 1.0 / (1 + delay) if job.train.staleness_scaling else 1.0
     info = StepInfo(version, rate, delay=delay, seed=job.train.seed)
-    if job.optimizer.name == "ftrl":
+    if job.optimizer.record.has_fixed_rate:
         return info, scale, staleness_factor
     return info._replace(learning_rate=rate * staleness_factor), scale, 1.0
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shlex
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
@@ -33,13 +34,14 @@ from paramserver.server.rpc.status import SharedStatus, add_data, describe, desc
 from paramserver.server.rpc.timeline import describe_timeline
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.snapshots.files import theta_sha256_of
+from paramserver.snapshots.repartition import with_partitions
 from paramserver.snapshots.snapshot import Snapshot as JobSnapshot
 from paramserver.system.linux.progress import Meter
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import Busy, NotReady, RequestError
 from paramserver.wire.job.names import is_same_user
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import Changed, Job
 
 #: Seconds between two messages to a client that watches a job.
 WATCH_INTERVAL_S = 0.2
@@ -73,7 +75,7 @@ class ControlService(rpc.ControlServiceServicer):
         self._jobs.job_list.check_access(job_id, identity_of(context))
         return job_id
 
-    def _target_job_id(self, context: Context, request: pb.StopRequest | pb.SetPolicyRequest, command: str) -> str:
+    def _target_job_id(self, context: Context, request: pb.StopRequest | pb.SetRequest, command: str) -> str:
         """Return the id of the job to change. Somebody else's job must be named, since the user may mean their own."""
         job_id = self._authorized_job_id(context, self._id_of(request.job_id))
         requester = _caller(context, request.user)
@@ -89,10 +91,17 @@ class ControlService(rpc.ControlServiceServicer):
             )
         return job_id
 
+    def _parse_job(self, request: pb.SubmitRequest) -> Job:
+        """Return the job of a request, for the number of servers that are running."""
+        if not request.job_id:
+            raise RequestError("a job needs a job_id")
+        job = Job.from_json(request.job_json)
+        return with_partitions(job, self._jobs.place.partitions)
+
     async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         """Start or enqueue a job."""
         async with AbortOnError(context):
-            job = _parse_job(request)
+            job = self._parse_job(request)
             requester = _caller(context, request.user)
             # Shield the change, so that a client disconnect cannot leave the job half replaced.
             await run_to_completion(self._jobs.queue.submit(request.job_id, job, requester, request.name))
@@ -109,7 +118,7 @@ class ControlService(rpc.ControlServiceServicer):
             job_id = self._authorized_job_id(context, self._id_of(request.job_id))
             if request.job_id and not request.job_json:
                 return pb.ResumeResponse(resumed=await run_to_completion(self._resume_as_saved(job_id, requester)))
-            job = _parse_job(request)
+            job = self._parse_job(request)
             steps = first.finished_steps if first.HasField("finished_steps") else -1
             snapshots = []
             if (second := await next_message(messages, meter)) is not None:
@@ -248,18 +257,19 @@ class ControlService(rpc.ControlServiceServicer):
                 async for chunk in chunks:
                     yield chunk
 
-    async def SetPolicy(self, request: pb.SetPolicyRequest, context: Context) -> pb.SetPolicyResponse:
-        """Change the policy of the running job."""
-        changes = {field.name: value for field, value in request.ListFields() if field.name not in ("job_id", "user")}
+    async def Set(self, request: pb.SetRequest, context: Context) -> pb.SetResponse:
+        """Change settings of the running job."""
         async with AbortOnError(context):
             self._jobs.current_job(self._target_job_id(context, request, "set"))
-            controller = await self._jobs.set_policy(changes)
-            if (record := self._jobs.job_list.get(controller.job_id)) is not None:
+            changes = _parse_changes(request)
+            controller, version = await self._jobs.change_settings(changes)
+            if changes and (record := self._jobs.job_list.get(controller.job_id)) is not None:
                 values = ", ".join(f"{name} = {value}" for name, value in changes.items())
-                log_event("job_changed", record, f"was set to {values}", _caller(context, request.user))
+                action = f"was set to {values} at version {version}"
+                log_event("job_changed", record, action, _caller(context, request.user))
             # Save before replying, so that a restart cannot undo an acknowledged change.
-            await self._jobs.persistence.until_saved("the mode has changed")
-        return pb.SetPolicyResponse(version=controller.engine.version, job_json=controller.job.to_json())
+            await self._jobs.persistence.until_saved("the settings have changed")
+        return pb.SetResponse(version=version, job_json=controller.job.to_json())
 
     async def Stop(self, request: pb.StopRequest, context: Context) -> pb.StopResponse:
         """End a running or waiting job."""
@@ -365,10 +375,14 @@ def _caller(context: Context, user: str) -> Caller:
     return Caller(user, identity_of(context), caller_address(context))
 
 
-def _parse_job(request: pb.SubmitRequest) -> Job:
-    if not request.job_id:
-        raise RequestError("a job needs a job_id")
-    return Job.from_json(request.job_json)
+def _parse_changes(request: pb.SetRequest) -> Changed:
+    try:
+        changes = json.loads(request.changes_json or "{}")
+    except (ValueError, RecursionError) as error:
+        raise RequestError(f"changes_json is not valid JSON: {error}") from None
+    if not isinstance(changes, dict):
+        raise RequestError('changes_json must be a JSON object, such as {"learning_rate": 0.05}')
+    return changes
 
 
 def _as_running(status: pb.StatusResponse) -> pb.StatusResponse:

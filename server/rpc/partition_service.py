@@ -182,7 +182,7 @@ class FollowerControl(rpc.ControlServiceServicer):
         await self._refuse(request, context)
         yield
 
-    Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = ListJobs = ReadOutput = Prioritize = Delete = _refuse
+    Submit = Resume = Stop = Set = Snapshot = Timeline = ListJobs = ReadOutput = Prioritize = Delete = _refuse
     Watch = Pull = ReadSnapshot = ReadFiles = ReadProgram = _refuse_stream
     OpenProgram = PollProgram = StopProgram = _refuse
     AddKey = ListKeys = RevokeKey = WriteProject = WriteResults = MarkFetched = _refuse

@@ -31,7 +31,7 @@ PERMISSIONS: dict[str, tuple[Role, ...]] = {
     "/paramserver.v1.ControlService/Resume": _SUBMIT,
     "/paramserver.v1.ControlService/Stop": _SUBMIT,
     "/paramserver.v1.ControlService/Delete": _SUBMIT,
-    "/paramserver.v1.ControlService/SetPolicy": _SUBMIT,
+    "/paramserver.v1.ControlService/Set": _SUBMIT,
     "/paramserver.v1.ControlService/Snapshot": _SUBMIT,
     "/paramserver.v1.ControlService/Pull": _SUBMIT,
     "/paramserver.v1.ControlService/ReadSnapshot": _SUBMIT,

@@ -24,7 +24,7 @@ _UNBOUNDED_FIELDS = {"loss", "value", "best_loss", "best_losses", "test", "best_
 _UNBOUNDED_FIELDS |= {"labels", "label_mean", "label_deviation", "weight", "features", "first_loss", "final_loss"}
 
 #: The schema of a job and `snapshot_transfer` check these fields.
-_CHECKED_ELSEWHERE = {"job", "train", "elapsed_s", "optimizer_state"}
+_CHECKED_ELSEWHERE = {"job", "changes", "elapsed_s", "optimizer_state"}
 
 
 def check_header(data: Content, partitions: int | None) -> None:
@@ -35,7 +35,7 @@ def check_header(data: Content, partitions: int | None) -> None:
     """
     _check_limit(int.from_bytes(data[:8], "little"), limits.MAX_SNAPSHOT_HEADER_BYTES, "bytes in its header")
     record = _parse_bounded_json(_parse_bounded_json(header_text(data))["__metadata__"]["snapshot"])
-    _check_limit(len(json.dumps([record["job"], record["train"]])), limits.MAX_JOB_CHARS, "characters in its job")
+    _check_limit(len(json.dumps([record["job"], record["changes"]])), limits.MAX_JOB_CHARS, "characters in its job")
     _check_limit(len(record["validations"]), limits.MAX_ENTRIES, "validations")
     engine = record["engine"]
     if engine:
@@ -43,7 +43,7 @@ def check_header(data: Content, partitions: int | None) -> None:
     # Every status repeats most of this summary, so it must be small.
     summary = [record["platforms"], engine]
     _check_limit(len(json.dumps(summary)), limits.MAX_SUMMARY_BYTES, "characters in its summary")
-    saved = record["job"].get("server", {}).get("partitions", 1)
+    saved = record["job"].get("server", {}).get("servers", 1)
     if partitions not in (None, saved):
         raise StateError(f"it is for {saved!r:.20} servers, not for {partitions}")
 

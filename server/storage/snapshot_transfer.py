@@ -20,14 +20,11 @@ from paramserver.system.memory import physical_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError
 from paramserver.wire.job.length import counts_updates, finished_steps
-from paramserver.wire.job.schema import LENGTH_KEYS, MAX_STEPS, Job
+from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.limits import MAX_COUNT
 from paramserver.wire.tensors.embeddings import Table, check_tables, is_ascending
 from paramserver.wire.tensors.partitions import partition_layouts
-
-#: Keys of the train section that `SetPolicy` changes.
-_POLICY_KEYS = {"mode", "backup_workers", "staleness", "max_delay"}
 
 
 def max_bytes() -> int:
@@ -92,7 +89,7 @@ class SnapshotReceiver(AbstractContextManager["SnapshotReceiver"]):
                 check_header(file.content(), None if self._partitions.start else len(self._partitions))
                 part = parse(file.content())
                 # Validate each follower's snapshot against the coordinator's job, which is the job that it will run.
-                parsed.append(replace(part, job=parsed[0].job, train=parsed[0].train) if parsed else part)
+                parsed.append(replace(part, job=parsed[0].job, changes=parsed[0].changes) if parsed else part)
                 _check(parsed[-1], partition)
             _check_same_version(parsed)
         except ParamserverError as error:
@@ -118,22 +115,20 @@ def _check(snapshot: Snapshot, partition: int) -> None:
     check_values(snapshot)
     has_secret = job.privacy is not None and not snapshot.erases_secret
     _require(len(snapshot.secret) == (32 if has_secret else 0), "its secret does not fit the job")
-    if snapshot.train is not None:
-        Job.from_dict(job.model_dump() | {"train": snapshot.train.model_dump()})
-        # Ignore the job-length keys on followers, whose copy of them may be out of date.
-        ignored = _POLICY_KEYS | ({*LENGTH_KEYS} if partition else set())
-        is_same = snapshot.train.model_dump(exclude=ignored) == job.train.model_dump(exclude=ignored)
-        _require(is_same, "its policy differs from the job in keys that cannot be switched")
+    # This refuses a change of a key that `set` cannot change.
+    current_job = snapshot.current_job
     _require(len(state.shards) == job.data.shards, f"it has {len(state.shards)} shards, its job {job.data.shards}")
     _require(1 <= state.total_steps <= MAX_STEPS, f"it has {state.total_steps} steps")
     _check_parameters(parameters, job, partition)
     if partition:
         return
     clocks = [shard.clock for shard in state.shards]
-    steps = finished_steps(snapshot.current_job, clocks, state.empty_pushes)
-    furthest = steps if counts_updates(snapshot.current_job) else max(clocks)
+    steps = finished_steps(current_job, clocks, state.empty_pushes)
+    furthest = steps if counts_updates(current_job) else max(clocks)
     # After a switch of the mode, the step may still be that of the earlier mode.
-    is_step_right = state.finished_steps == steps or (snapshot.train and state.finished_steps <= max(clocks))
+    is_step_right = state.finished_steps == steps or (
+        "mode" in snapshot.changes and state.finished_steps <= max(clocks)
+    )
     _require(is_step_right and furthest <= state.total_steps, "its steps do not fit together")
     _require(state.phase != "train" or state.reason or steps < state.total_steps, "it has no step left")
     _require(all(shard.last_version <= state.version for shard in state.shards), "a shard is ahead of θ")

@@ -318,12 +318,12 @@ class StateDirectory:
         Raises:
             StateError: if it is not. One server cannot divide the job again, since that takes the state of all.
         """
-        if self._newest is not None and (before := self._newest.job.server.partitions) != partitions:
+        if self._newest is not None and (before := self._newest.job.server.servers) != partitions:
             raise StateError(
-                f"state directory {self.path}: job {self._newest.job_id} was saved with server.partitions = {before}, "
+                f"state directory {self.path}: job {self._newest.job_id} was saved by {before} servers, "
                 f"but this server is one of {partitions}; nothing was deleted. Start the servers as before. Or start "
-                f"them with empty directories and repeat the `train` command with --servers {partitions}: it continues "
-                "from the copy in its run directory"
+                f"them with empty directories and repeat the `train` command: it continues from the copy in its run "
+                "directory"
             )
 
     def pop_newest(self) -> Snapshot | None:

@@ -10,11 +10,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from paramserver.server.storage.state_directory import PARTIAL_FILE, StateDirectory, as_state_error, lock_folder
-from paramserver.server.storage.wal_reader import policy_of, segments, with_policy
+from paramserver.server.storage.wal_reader import changes_of, segments
 from paramserver.snapshots.files import SNAPSHOT_NAME, read_snapshot, snapshot_files, tag_of
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.system import disk
-from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.job.schema import Changed
 from paramserver.wire.versions import MARKER_FILE, check_state_directory
 
 #: Entries that cannot make a server run code: snapshots and logs (after `rewrite`), the directories of several servers,
@@ -24,13 +24,11 @@ _HARMLESS_NAMES = re.compile(
 )
 
 
-def rewrite(
-    path: Path, change: Callable[[Snapshot], Snapshot], change_policy: Callable[[TrainSection], TrainSection]
-) -> None:
-    """Change the snapshots of the last job in a state directory, and the policies in its log.
+def rewrite(path: Path, change: Callable[[Snapshot], Snapshot], check_changes: Callable[[Changed], None]) -> None:
+    """Change the snapshots of the last job in a state directory, once `check_changes` has accepted those of its log.
 
-    Files that stay the same are not written. Each of the others is replaced atomically, and the log comes first. So a
-    killed call can be repeated, provided that both functions are idempotent.
+    Files that stay the same are not written. Each of the others is replaced atomically. So a killed call can be
+    repeated, provided that `change` is idempotent.
 
     Raises:
         StateError: if a server uses the directory, or it cannot be read or written.
@@ -44,10 +42,7 @@ def rewrite(
         # The newest comes first, so that an error describes it. Nothing is written until all are accepted.
         changed = {file: new for file, old in reversed(snapshots.items()) if (new := change(old)) is not old}
         for name, file in segments(path, tag):
-            if (train := policy_of(name, file)) is not None and (policy := change_policy(train)) != train:
-                StateDirectory.write_synced(partial, with_policy(name, file, policy))
-                disk.replace(partial, file)
-                os.fsync(folder)
+            check_changes(changes_of(name, file))
         for file, snapshot in changed.items():
             sha256 = StateDirectory.write_synced(partial, snapshot.pieces(snapshot.dense_sha256))
             disk.replace(partial, path / f"{file.name[:10]}-{tag}-{sha256}.safetensors")

@@ -32,7 +32,7 @@ from paramserver.server.storage.wal_format import SEGMENT_ID_BYTES, Record, enco
 from paramserver.server.storage.wal_writer import Entry, Frames, NewSegment, SnapshotSaved, WalWriter
 from paramserver.v1.paramserver_pb2 import Wait
 from paramserver.wire.errors import StateError
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import Changed, Job
 from paramserver.wire.transport.framing import Message
 
 log = logging.getLogger(__name__)
@@ -70,6 +70,8 @@ class LoggedJob(Protocol):
 
     @property
     def job(self) -> Job: ...
+    @property
+    def changes(self) -> Changed: ...
     @property
     def engine(self) -> LoggedEngine: ...
 
@@ -278,7 +280,7 @@ class WriteAheadLog:
         if not continues:
             self._missing_base = version
             self._promised = max(self._promised, version)
-        self._add(NewSegment(version, self._logged_job.job.train, continues, self._segment_id))
+        self._add(NewSegment(version, self._logged_job.changes, continues, self._segment_id))
 
     async def _write_while(self, condition: Callable[[], bool]) -> None:
         """Wait while a condition holds, and write pending entries without delay meanwhile."""

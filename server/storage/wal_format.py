@@ -5,9 +5,9 @@ also in its file name), the version of θ (uint64) that the update makes, the ne
 frame was written (uint64), the lengths of the two parts of the body (uint64 each), the CRC-32 of the body and that of
 the header (uint32 each). The body is JSON and the gradient's values.
 
-The first frame opens the segment and holds the policy. A frame without a body is a commit record: it follows a synced
-group of gradients and precedes their acknowledgement. So a reader can tell a torn end from lost data. Everything up
-to the last committed version must be readable; anything later was never acknowledged.
+The first frame opens the segment, and holds the settings that clients have changed. A frame without a body is a commit
+record: it follows a synced group of gradients and precedes their acknowledgement. So a reader can tell a torn end from
+lost data. Everything up to the last committed version must be readable; anything later was never acknowledged.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from typing import BinaryIO, NamedTuple, Self
 
 from paramserver.server.engine.events import GradientHeader
-from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.job.schema import Changed
 
 SEGMENT_ID_BYTES = 8
 
@@ -91,9 +91,9 @@ class Frame(NamedTuple):
     values: memoryview
 
 
-def opening(name: SegmentName, train: TrainSection, durable: int) -> list[bytes | memoryview]:
-    """Return the pieces of a segment's first frame; `train` is the policy under which its gradients are applied."""
-    head = {"train": train.non_defaults()}
+def opening(name: SegmentName, changes: Changed, durable: int) -> list[bytes | memoryview]:
+    """Return the pieces of a segment's first frame. Its gradients are applied with these `changes` to the job."""
+    head = {"changes": changes}
     return _frame(name.segment_id, name.base, durable, json.dumps(head).encode(), ())
 
 

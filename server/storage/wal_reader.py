@@ -12,14 +12,12 @@ from paramserver.server.storage.wal_format import (
     Frame,
     Record,
     SegmentName,
-    encode_frame,
     frames,
-    opening,
     read_record,
 )
 from paramserver.system.disk import sync_read_only
 from paramserver.wire.errors import StateError
-from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.job.schema import Changed
 
 
 def segments(folder: Path, tag: str) -> list[tuple[SegmentName, Path]]:
@@ -40,8 +38,8 @@ def remove_segments(folder: Path, except_tag: str = "") -> None:
 
 def records(
     version: int, files: Sequence[tuple[SegmentName, Path]], until: int | None = None, is_newest: bool = True
-) -> Iterator[tuple[Record, TrainSection]]:
-    """Yield the gradients after a version in order, each with the policy under which it was applied.
+) -> Iterator[tuple[Record, Changed]]:
+    """Yield the gradients after a version in order, each with the changes to the job with which it was applied.
 
     The files are synced first, because the process that wrote them may have been killed before it synced them.
 
@@ -57,17 +55,17 @@ def records(
     durable = 0
     for index, (name, file) in enumerate(files):
         limit = min((newer.base for newer, _ in files[index + 1 :]), default=sys.maxsize)
-        train: TrainSection | None = None
+        changes: Changed | None = None
         try:
             for frame in _frames(file, name.segment_id):
                 durable = max(durable, min(frame.durable, limit))
-                if train is None:
-                    train = _read_policy(frame)
+                if changes is None:
+                    changes = _read_changes(frame)
                 elif frame.head and frame.version == version + 1 and frame.version <= limit:
                     if version == until:
                         return
                     version = frame.version
-                    yield read_record(frame), train
+                    yield read_record(frame), changes
         except (ValueError, KeyError, TypeError) as error:
             raise StateError(f"log {file}: cannot be read by this program: {error}") from None
     if durable > version and until is None and is_newest:
@@ -88,29 +86,17 @@ def acknowledged(files: Sequence[tuple[SegmentName, Path]]) -> int:
     return max((frame.durable for name, file in files for frame in _frames(file, name.segment_id)), default=0)
 
 
-def policy_of(name: SegmentName, file: Path) -> TrainSection | None:
-    """Return the policy of a segment; None if it is damaged.
+def changes_of(name: SegmentName, file: Path) -> Changed:
+    """Return the changes to the job that a segment begins with; none if it is damaged.
 
     Raises:
         StateError: if the segment cannot be read.
     """
     try:
-        policies = (_read_policy(frame) for frame in _frames(file, name.segment_id))
-        return next(filter(None, policies), None)
+        openings = (_read_changes(frame) for frame in _frames(file, name.segment_id))
+        return next((changes for changes in openings if changes is not None), {})
     except (ValueError, KeyError, TypeError) as error:
         raise StateError(f"log {file}: cannot be read by this program: {error}") from None
-
-
-def with_policy(name: SegmentName, file: Path, train: TrainSection) -> Iterator[memoryview]:
-    """Yield the bytes of a segment whose policy is replaced with `train`."""
-    is_opened = False
-    for frame in _frames(file, name.segment_id):
-        if not is_opened and frame.head.startswith(b"{"):
-            is_opened = True
-            pieces = opening(name, train, frame.durable)
-        else:
-            pieces = encode_frame(name.segment_id, frame)
-        yield from (memoryview(piece) for piece in pieces)
 
 
 def _frames(file: Path, segment_id: bytes) -> Iterator[Frame]:
@@ -122,8 +108,8 @@ def _frames(file: Path, segment_id: bytes) -> Iterator[Frame]:
         raise StateError(f"log {file}: {error.strerror}") from None
 
 
-def _read_policy(frame: Frame) -> TrainSection | None:
-    """Return the segment's policy; None if its first frame is damaged, which makes the other frames unusable."""
+def _read_changes(frame: Frame) -> Changed | None:
+    """Return the segment's changes; None if its first frame is damaged, which makes the other frames unusable."""
     if not frame.head.startswith(b"{"):
         return None
-    return TrainSection.model_validate(json.loads(frame.head)["train"])
+    return dict(json.loads(frame.head)["changes"])

@@ -13,7 +13,7 @@ from paramserver.server.storage.wal_format import SegmentName, commit_record, op
 from paramserver.server.storage.wal_reader import segments
 from paramserver.system import disk
 from paramserver.system.new_files import PRIVATE_MODE
-from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.job.schema import Changed
 
 #: Maximum number of buffers per system call, which is below the limit of every system.
 _MAX_BUFFERS_PER_WRITE = 512
@@ -23,7 +23,7 @@ class NewSegment(NamedTuple):
     """Begin a new segment after version `base`."""
 
     base: int
-    train: TrainSection
+    changes: Changed
     #: Whether the log has everything up to `base`. If not, a snapshot of that version has to be saved first.
     continues: bool
     segment_id: bytes
@@ -140,7 +140,7 @@ class WalWriter:
             self._written = self._promised = new.base
         else:
             self._missing_base = new.base
-        self._buffers += opening(name, new.train, self._promised)
+        self._buffers += opening(name, new.changes, self._promised)
         self._directory.sync()
         self._first = self._first or name
 

@@ -141,8 +141,11 @@ class Chaos:
 
 
 @contextmanager
-def proxied(seed: int) -> Iterator[list[LocalProcess]]:
-    """Connect every second worker of a local cluster through a proxy. The list holds the proxy once it runs."""
+def proxied(seed: int, alternates: bool = True) -> Iterator[list[LocalProcess]]:
+    """Connect every second worker of a local cluster through a proxy. The list holds the proxy once it runs.
+
+    With `alternates`, every second worker uses the transport stream instead of the cluster's.
+    """
     proxies: list[LocalProcess] = []
 
     def address_in(file: Path) -> str:
@@ -154,8 +157,11 @@ def proxied(seed: int) -> Iterator[list[LocalProcess]]:
     def start(cluster: LocalCluster, name: str, servers: str, transport: str) -> LocalProcess:
         logs = cluster._logs
         file = logs / "proxy.address"
-        # Workers alternate between two transports, and one of each kind gets the proxy.
-        if int(name.removeprefix("worker-")) % 4 in (0, 3):
+        number = int(name.removeprefix("worker-"))
+        if alternates and number % 2:
+            transport = "stream"
+        # One worker of each kind gets the proxy.
+        if number % 4 in (0, 3):
             server, *others = servers.split(",")
             if not proxies:
                 server = address_in(Path(server[1:])) if server.startswith("@") else server
@@ -200,7 +206,8 @@ def run_chaos(
         base: directory for relative paths of the job, see `train`.
         progress: called with every update of both runs.
         on_event: called with a description of each fault.
-        transport: how workers exchange tensors with the server, see `LocalCluster`.
+        transport: how workers exchange tensors with the server, see `LocalCluster`. With "mixed", they alternate
+            between auto and stream.
 
     Raises:
         RequestError: if the job has no snapshots; also for the reasons that `train` has.
@@ -226,14 +233,14 @@ def run_chaos(
         chaos.inject(step, clusters[0].pids(), proxies[0].process.pid)
 
     try:
-        with proxied(seed) as proxies:
+        with proxied(seed, alternates=transport == "mixed") as proxies:
             disturbed = train(
                 often,
                 workers=workers,
                 run=run / "disturbed",
                 progress=on_update,
                 restarts=2 * kills,
-                transport=transport,
+                transport="auto" if transport == "mixed" else transport,
                 on_start=clusters.append,
             )
     finally:

@@ -76,7 +76,7 @@ def test_lost_and_repeated_messages_do_not_change_the_bits_on_either_transport(
             os.kill(proxies[0].process.pid, kind)
 
     with proxied(4) as proxies:
-        found = train(job, workers=2, base=tmp_path, run=tmp_path / "run", progress=disturb, transport="mixed")
+        found = train(job, workers=2, base=tmp_path, run=tmp_path / "run", progress=disturb)
     assert asked
     assert found.theta_sha256 == calm.theta_sha256
     logs = {path.name: path.read_text() for path in (tmp_path / "run" / "logs").glob("*.log")}

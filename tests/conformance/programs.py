@@ -57,7 +57,6 @@ class ModelProgram:
             "init": self._numbered(initial),
             "tables": self._computation.tables,
         }
-        del self.arguments["partitions"]
         if counts_updates or job.train.weighted:
             self.arguments["updates"] = self.arguments.pop("steps") * job.data.shards
         for group in self.arguments["groups"]:

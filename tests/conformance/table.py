@@ -13,7 +13,7 @@ SHARDS, STEPS = 4, 6
 
 BASE: dict[str, dict[str, Any]] = {
     "task": {"use": "mlp", "options": {"hidden": [6], "activation": "tanh"}},
-    "data": {"source": "tests.support.workloads.models:points", "shards": SHARDS, "batch_size": 8},
+    "data": {"source": "tests.support.workloads.models:points", "shards": SHARDS, "batch_size": 8, "batch_of": "shard"},
     "train": {"steps": STEPS, "seed": 3},
     "optimizer": {"learning_rate": 0.1},
     "server": {"lease_s": 60.0},
@@ -31,8 +31,8 @@ class Feature(NamedTuple):
     job: dict[str, dict[str, Any]]
     workers: int = 2
     turns: tuple[int, ...] = ()
-    #: The (shard, step) before which the policy is switched, and the new policy.
-    switches: tuple[tuple[tuple[int, int], dict[str, str | int]], ...] = ()
+    #: The (shard, step) before which settings are changed, and their new values.
+    switches: tuple[tuple[tuple[int, int], dict[str, str | float]], ...] = ()
     #: Whether the bits stay the same if a process is killed.
     recovers: bool = True
     #: Whether the staleness of gradients depends on timing.
@@ -101,6 +101,7 @@ WARM_START = {
 LEARNING = {
     "train": {"local_steps": 2, "local_update": "difference", "local_learning_rate": 0.3},
     "optimizer": {"learning_rate": 1.0},
+    "online": {"epochs": 1, "min_exchanges": 8, "max_exchanges": 8},
 }
 WIDE = {"task": {"use": "tests.support.workloads.models:Wide", "options": {}}, "data": {"shards": 2}}
 #: Long enough for the larger chunks of a data channel.
@@ -109,6 +110,8 @@ WITH_RESIDUAL = {"exact_every": 3}
 AVERAGED = {"tensors": ["b0"], "average": True}
 #: θ is scored every other step. The last validation comes without a gradient.
 VALIDATED = {"validation": "tests.support.workloads.models:points", "validate_every": 2 / 3}
+
+NEW_RATES = (((0, 1), {"learning_rate": 0.05}), ((0, 5), {"learning_rate": 0.01}))
 
 WEIGHTED = {"mode": "async", "weighted": True}
 #: Shards of different sizes, whose gradients have different weights.
@@ -134,6 +137,13 @@ FEATURES = [
             ((0, 3), {"mode": "ssp", "staleness": 1}),
             ((0, 6), {"mode": "sync"}),
         )
+    ),
+    in_order(
+        "rate-changed", optimizer={"name": "adam", "groups": [{"tensors": ["b0"], "learning_rate": 0.02}]}
+    )._replace(switches=NEW_RATES),
+    in_order("rate-changed-log", train={"mode": "async"}, server={"durability": "log"})._replace(switches=NEW_RATES),
+    in_order("table-age-changed", **WORDS)._replace(
+        switches=(((0, 1), {"table_max_age": 1, "learning_rate": 0.05}), ((0, 5), {"table_max_age": 0}))
     ),
     tally("tally-sync", mode="sync"),
     tally("tally-async", mode="async"),
@@ -326,5 +336,5 @@ def make_job(feature: Feature, partitions: int) -> Job:
     """Return the job of a cell."""
     sections = {*BASE, *feature.job}
     tables = {name: {**BASE.get(name, {}), **feature.job.get(name, {})} for name in sorted(sections)}
-    tables["server"]["partitions"] = partitions
+    tables["server"]["servers"] = partitions
     return Job.from_dict(tables).with_all_set()

@@ -126,7 +126,7 @@ def reference(number: int, is_program: bool = False) -> Outcome:
         if feature.turns:
             await turns.wait(shard)
         if (changes := switches.pop((shard, step), None)) is not None:
-            training.controller.set_policy(changes)
+            training.controller.change_settings(changes)
         return await at_once(computation, theta, shard, step, out)
 
     async def train_at_sites() -> None:
@@ -177,7 +177,7 @@ class Faults:
             await self.turns.wait(shard)
         at = (shard, step)
         if (changes := self.switches.pop(at, None)) is not None:
-            await loop.jobs.set_policy(changes)
+            await loop.jobs.change_settings(changes)
             await loop.jobs.persistence.until_idle()
         if self.recovery == "undisturbed" or at in self.done or at not in (SAVED_AT, KILLED_AT):
             return

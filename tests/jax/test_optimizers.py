@@ -49,7 +49,7 @@ def test_adamw_matches_optax(settings: dict[str, float], b1: float, decay: float
     [
         ({"optimizer": GradientTransformation(None, None)}, "cannot be read: give its name and settings, such as"),
         ({"optimizer": [GradientTransformation(None, None)] * 2}, r"for a GAN, write your own loop with ps\.connect"),
-        ({"b1": 0.5}, "no argument 'b1': use beta1 and beta2"),
+        ({"b1": 0.5}, "unknown setting 'b1': use beta1 and beta2"),
         ({"lr": 0.1, "learning_rate": 0.2}, "lr and learning_rate are the same setting"),
         ({"optimizer": "AdamW"}, "did you mean 'adamw'"),
         ({"learning_rate": lambda step: 0.1 / step}, "learning_rate is a function, .* schedule='cosine'"),

@@ -94,7 +94,7 @@ def test_each_method_gets_its_best_learning_rate_on_other_seeds(caplog: pytest.L
 
 @pytest.mark.long
 def test_a_wrong_setting_of_a_method_is_refused_by_its_name() -> None:
-    with pytest.raises(ps.RequestError, match=r"odd: .*no argument 'quorom'"):
+    with pytest.raises(ps.RequestError, match=r"odd: .*unknown setting 'quorom'"):
         ps.compare({"odd": {"quorom": 3}}, "linear_regression", (X, Y), workers=[1], seeds=1, progress=False)
     with pytest.raises(ps.RequestError, match="0 methods"):
         ps.compare({}, "linear_regression", (X, Y), workers=[1])

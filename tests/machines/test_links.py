@@ -53,7 +53,7 @@ def test_ipv6_and_a_second_interface_work_and_a_closed_port_is_reported(network6
         deployment.wait_for_workers()
         while len(fallbacks := deployment.client.status().fallbacks) < 2:
             deployment.check()
-        assert deployment.train(job(1000, 1, partitions=2)).status.fallbacks == fallbacks
+        assert deployment.train(job(1000, 1, servers=2)).status.fallbacks == fallbacks
         for fallback, who, log in zip(fallbacks, ("the coordinator", "a worker"), ("server0", "worker"), strict=True):
             assert fallback.startswith(f"{who} cannot reach port 7000 of the server at [fd61::2]:50051")
             assert "--data-port" in fallback

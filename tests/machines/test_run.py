@@ -57,7 +57,7 @@ def outcome(folder: Path, ranks: Sequence[Process], run: str) -> tuple[str, int]
     statuses = [rank.wait(DEADLINE_S) for rank in ranks]
     assert not any(statuses), [file.read_text() for file in folder.glob("rank-*.log")]
     job = ps.Job.from_json((folder / run / "job.json").read_text())
-    return json.loads((folder / run / "result.json").read_text())["theta_sha256"], job.server.partitions
+    return json.loads((folder / run / "result.json").read_text())["theta_sha256"], job.server.servers
 
 
 @pytest.mark.long

@@ -62,7 +62,7 @@ class Running(NamedTuple):
             "train": {"steps": steps},
             "wire": {"push": codecs[0], "pull": codecs[1]},
             # Every machine takes part, however busy the host is.
-            "server": {"balance": "processes", "partitions": self.setup.servers},
+            "server": {"balance": "processes", "servers": self.setup.servers},
         }
 
     def train(self, job: dict[str, Any], *on_update: Any) -> str:

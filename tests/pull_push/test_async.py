@@ -251,7 +251,7 @@ def test_a_job_that_ends_far_above_its_first_loss_says_that_it_diverged(
         ({"weighted": True, "mode": "ssp"}, "weighted = true needs mode = 'async', found 'ssp'"),
         ({"updates": 5, "steps": 5}, "steps = 5 and updates = 5 are both set"),
         ({"updates": 0}, "updates"),
-        ({"pushes": 5}, "did you mean 'updates'"),
+        ({"pushes": 5}, "'pushes': use updates"),
         ({"weighted": True, "steps": 5}, "give updates=10 instead"),
         ({"weighted": True, "max_delay": 2}, "cannot be combined with max_delay = 2"),
         ({"weighted": True, "staleness_scaling": True}, "cannot be combined with staleness_scaling"),
@@ -265,5 +265,5 @@ def test_settings_that_do_not_fit_are_refused_by_name(address: str, settings: di
 def test_a_job_that_counts_updates_cannot_switch_its_mode(address: str) -> None:
     with ranks(address, "switch", 1, updates=5), ps.Client(address) as client:
         with pytest.raises(ps.RequestError, match="updates = 5 needs mode = 'async'"):
-            client.set_policy(mode="sync")
+            client.set(mode="sync")
         assert ps.Job.from_json(client.status().job_json).train.mode == "async"

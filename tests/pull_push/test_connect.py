@@ -33,7 +33,7 @@ def interrupt(address: str, name: str, **changes: Any) -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"lr": 0.1}, "did you mean 'learning_rate'"),
+        ({"lr": 0.1}, "'lr': use learning_rate"),
         ({"momentun": 0.1}, "did you mean 'momentum'"),
         ({"local_steps": 2}, "local_steps needs a model"),
         ({"batch_size": 8}, "batch_size needs a model"),

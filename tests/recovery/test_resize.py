@@ -192,7 +192,7 @@ def test_incomplete_state_is_refused_and_nothing_is_deleted(cluster: Cluster) ->
     for part, arguments in (("server-0", ()), ("server-1", ()), ("server-1", ("--partition", "1/3"))):
         process = cluster.start("server", "--listen", "127.0.0.1:0", "--state", str(state / part), *arguments)
         assert process.wait(DEADLINE_S) == 2
-    assert cluster.logs().count("was saved with server.partitions = 2, but this server is one of") == 3
+    assert cluster.logs().count("was saved by 2 servers, but this server is one of") == 3
     assert files_in(state) == saved
     shutil.rmtree(state / "server-1")
     with pytest.raises(StateError, match=r"server-0 has version 5, .*server-1 has no parameters; nothing was deleted"):

@@ -110,7 +110,7 @@ def test_a_switched_policy_survives_a_restart_and_the_job_still_matches_its_subm
     cluster.gate.hold(STEPS - 1)
     control.submit(tables, "j")
     control.when(lambda s: s.version > 20)
-    control.stub.SetPolicy(pb.SetPolicyRequest(mode="async"), timeout=DEADLINE_S)
+    control.stub.Set(pb.SetRequest(changes_json='{"mode": "async"}'), timeout=DEADLINE_S)
     kill(control.process)
     control = start(cluster, control.address)
     status = control.status()

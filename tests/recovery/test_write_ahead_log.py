@@ -55,7 +55,7 @@ def test_a_killed_server_resumes_from_the_last_version_that_a_client_saw(cluster
 def test_several_servers_resume_from_the_last_version_seen_under_any_policy(cluster: Cluster) -> None:
     """Rounds are not logged, and neither are pushes between a policy switch and the next snapshot."""
     tables = logged_job(cluster, train__steps=1_000_000)
-    tables["server"]["partitions"] = 2
+    tables["server"]["servers"] = 2
     servers = Servers(cluster, 2, keep=True)
     servers.workers("w0", "w1")
     servers.coordinator.submit(tables, "j")
@@ -64,7 +64,7 @@ def test_several_servers_resume_from_the_last_version_seen_under_any_policy(clus
         servers.coordinator.when(lambda s, v=version: s.version > v + 15)
         acknowledged = visible_version(servers.coordinator)
         with Client(servers.coordinator.address) as client:
-            assert client.set_policy(mode, staleness=2).train.mode == mode
+            assert client.set(mode=mode, staleness=2).job.train.mode == mode
         servers.coordinator.when(lambda s, v=acknowledged: s.version > v + 15)
         if mode != "sync":
             # Rounds would be computed again.
@@ -121,7 +121,7 @@ def test_a_full_disk_pauses_training_until_space_is_free(cluster: Cluster) -> No
 @pytest.mark.long
 def test_a_full_disk_on_one_server_pauses_all_servers_until_space_is_free(cluster: Cluster) -> None:
     tables = logged_job(cluster, train__steps=1_000_000)
-    tables["server"]["partitions"] = 2
+    tables["server"]["servers"] = 2
     servers = Servers(cluster, 2, keep=True)
     servers.workers("w0", "w1")
     coordinator = servers.coordinator

@@ -164,32 +164,32 @@ def test_gradients_beyond_the_norm_bound_are_refused_and_eventually_so_is_their_
 ) -> None:
     """The bound is on the mean over 10 examples: sums of norm 20 are within it, and of norm 20.1 are not."""
     giant = join("giant")
-    control.submit(job(refuse_norm=2.0) | {"server": {"max_bad_pushes": 2, "lease_s": 30.0}})
+    control.submit(job(refuse_norm=2.0) | {"server": {"lease_s": 30.0}})
     giant.expect("job")
     work, _ = giant.begin(2, THETA)
     worker = join("raw")
     before = control.bits()
-    for number in (1, 2):
+    for number in (1, 2, 3):
         giant.push(work, 0, np.full(SIZE, 10.05))
         refusal = giant.expect("refusal").refusal
         assert refusal.code == pb.Refusal.CODE_INVALID
         assert "the mean gradient has norm 2.01, refuse_norm is 2" in refusal.reason
         assert control.status().rejected == {"norm": number}
-        if number == 1:
+        if number < 3:
             giant.pull(held=0)
             work, _ = giant.work()
     assert control.bits() == before
     states = {w.name: w.failure for w in control.status().workers if w.state == "failed"}
-    assert states["giant"].startswith("2 bad pushes, the last: push of worker giant, shard 1, step 0: the mean")
+    assert states["giant"].startswith("3 bad pushes, the last: push of worker giant, shard 1, step 0: the mean")
     giant.close()
     until(lambda: control.status().left, "the giant to be gone")
     (left,) = control.status().left
-    assert (left.name, left.reasons) == ("giant", {"norm": 2})
+    assert (left.name, left.reasons) == ("giant", {"norm": 3})
     worker.expect("job")
     worker.pull()
     work, _ = worker.work()
     worker.push(work, 0, np.full(SIZE, 10.0), pull=False)
-    assert control.status().rejected == {"norm": 2}
+    assert control.status().rejected == {"norm": 3}
 
 
 def test_gradients_in_one_message_are_counted_separately(control: Control, join: Callable[[str], RawWorker]) -> None:

@@ -88,7 +88,7 @@ def test_a_worker_that_sends_servers_conflicting_data_fails_its_job(
 ) -> None:
     servers = with_coordinator(cluster, cluster.server("127.0.0.1:0", "--partition", "1/2", "--state", "other"))
     alice, bob = members(cluster, servers[0])
-    alice.submit(small := job(server__partitions=2, data__shards=1))
+    alice.submit(small := job(server__servers=2, data__shards=1))
     first, second = send_models(servers, small, 4, size)
     if changed:
         first.pull()
@@ -269,7 +269,7 @@ def test_a_snapshot_that_a_follower_rejects_does_not_block_the_queue(cluster: Cl
     change = "from paramserver.server.storage.snapshot_transfer import SnapshotReceiver; del SnapshotReceiver.finish"
     admin, follower = with_coordinator(cluster, changed_server(cluster, change, "--partition=1/2", "--state=other"))
     worker = cluster.start("worker", "--server", f"{admin.address},{follower.address}")
-    short = partial(job, server__partitions=2, train__steps=2)
+    short = partial(job, server__servers=2, train__steps=2)
 
     def trained(**changes: Any) -> list[Snapshot]:
         admin.train(short(**changes))

@@ -134,7 +134,7 @@ def test_new_results_push_out_only_those_of_the_same_key(cluster: Cluster, count
     jobs = {"a": alice, "b1": bob, "b2": bob, "b3": bob, "b4": bob}
     for job_id, owner in jobs.items():
         upload(owner, job_id, 510_000 if job_id != "b4" else 0)
-        owner.submit(job(train__steps=2, server__partitions=count), job_id)
+        owner.submit(job(train__steps=2, server__servers=count), job_id)
         assert owner.finish().state == "done"
         owner.bits()
     assert [job_id for job_id, owner in jobs.items() if has_result(owner, job_id)] == ["a", "b3", "b4"]
@@ -215,7 +215,7 @@ def test_a_members_worker_gets_nothing_of_another_members_job_on_any_server(clus
     alice.joined(*all_keys)
     cluster.gate.hold(2)
     upload(alice, "a", 10)
-    alice.submit(tables := job(task__use="slow.py:Slow", train__steps=5, server__partitions=2), "a")
+    alice.submit(tables := job(task__use="slow.py:Slow", train__steps=5, server__servers=2), "a")
     assert [each.name for each in alice.when(lambda status: status.version == 2).workers] == ["alice"]
     for partition, server in enumerate(servers):
         with using(all_keys["bob"]):

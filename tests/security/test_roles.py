@@ -125,7 +125,7 @@ def test_a_revoked_worker_is_disconnected_and_the_result_is_unchanged(
             addresses = ",".join(each.address for each in servers)
             workers[name] = cluster.start("worker", "--server", addresses, "--name", name, "--transport", transport)
     control.joined(*workers)
-    tables = job(task__use="gated.py:Gated", train__steps=60) | {"server": {"partitions": count}}
+    tables = job(task__use="gated.py:Gated", train__steps=60) | {"server": {"servers": count}}
     control.submit(tables)
     control.when(lambda status: status.version >= 3)
 

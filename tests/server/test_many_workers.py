@@ -107,7 +107,7 @@ def test_all_clients_that_watch_share_one_status() -> None:
 def test_a_round_on_several_servers_does_not_scan_all_pulls_for_each_report() -> None:
     def cost(workers: int) -> float:
         job = Job.from_dict(
-            {"task": {"use": "x"}, "data": {"source": "x", "shards": workers}, "server": {"partitions": 2}}
+            {"task": {"use": "x"}, "data": {"source": "x", "shards": workers}, "server": {"servers": 2}}
         )
         follower: Any = SimpleNamespace(partition=1, name="follower")
         run = Controller(Snapshot("j", job), {}, lambda: 0.0, 0, load_nothing, [follower])

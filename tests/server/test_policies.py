@@ -83,7 +83,8 @@ def test_the_policy_of_a_running_job_is_set_from_the_command_line(cluster: Clust
         before = control.status()
         keys = [part for key, value in expected.items() for part in (f"--{key.replace('_', '-')}", str(value))]
         status, said = cluster.run("cli", "set", "--server", control.address, *keys)
-        assert (status, said.strip()) == (0, ", ".join(f"{key} = {value}" for key, value in expected.items()))
+        assert status == 0
+        assert ", ".join(f"{key} = {value}" for key, value in expected.items()) in said
         running = Job.from_json(control.status().job_json).train.model_dump()
         assert running | expected == running
         slowest = min(before.clock)

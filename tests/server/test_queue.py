@@ -47,7 +47,7 @@ task = {{ use = "line.py:Line" }}
 data = {{ source = "data.npz", shards = 2, batch_size = 0 }}
 train = {{ steps = {steps}, dtype = "float64" }}
 optimizer = {{ name = "sgd", learning_rate = {rate}, schedule = "constant" }}
-server = {{ partitions = {servers} }}
+server = {{ servers = {servers} }}
 """
 
 
@@ -142,7 +142,7 @@ def test_a_member_can_see_but_neither_read_nor_change_the_job_of_another_key(tea
     with using(bob), ps.Client(team.address, DEADLINE_S) as client:
         for name in ("", *ids, "running", "waiting"):
             client.follow(name)
-            calls = [client.stop, client.pull, client.checkpoint, partial(client.set_policy, "async")]
+            calls = [client.stop, client.pull, client.checkpoint, partial(client.set, mode="async")]
             calls += [partial(client.resume, None, name), partial(client.resume, job, name)] if name else []
             calls += [partial(client.submit, job, name)] if name in ids else []
             for action in calls:

@@ -154,13 +154,14 @@ def test_a_task_that_breaks_its_contract_fails_the_job_with_the_reason(cluster: 
     control = cluster.server()
     cluster.worker(control, "w0", "--transport", transport)
     control.joined("w0")
-    control.submit(job(task__use="bad.py:Bad", server__max_bad_pushes=1000))
+    control.submit(job(task__use="bad.py:Bad"))
     last = control.finish()
     assert last.state == "failed"
     assert "worker w0" in last.reason
     assert "step 1" in last.reason
     # The reason comes from the worker, which does not keep pushing until the server rejects it.
     assert "gradient 'w' holds nan" in last.reason
+    assert "bad pushes" not in last.reason
     assert last.version == 1
     # No partial state is left, so the next job trains.
     control.train(job(train__steps=5))

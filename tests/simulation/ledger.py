@@ -61,7 +61,7 @@ class Shape:
         #: The number of updates of a job whose shards share its steps; otherwise 0.
         self.updates = job.train.updates or job.train.weighted * (job.train.steps or 0) * self.shards
         self.momentum = job.optimizer.momentum
-        self.parts = job.server.partitions
+        self.parts = job.server.servers
         sizes = (self.shards, self.steps)
         self._ledger = Layout([("at", sizes), ("by", sizes), ("count", sizes), ("chain", (CHAIN,))], "float64")
         #: Elements of a part.

@@ -430,8 +430,8 @@ MUTATIONS = (
     ),
     Mutation(
         "acknowledge a switch before it is on the disk",
-        "server.rpc.control_service:ControlService.SetPolicy",
-        'await self._jobs.persistence.until_saved("the mode has changed")',
+        "server.rpc.control_service:ControlService.Set",
+        'await self._jobs.persistence.until_saved("the settings have changed")',
         "pass",
         SWITCHES,
         seed=7,
@@ -654,8 +654,8 @@ MUTATIONS = (
     Mutation(
         "forget the policy when the job restarts from scratch",
         "server.jobs.durability.rollback:find_restore_point",
-        "train=controller.job.train",
-        "train=None",
+        "changes=changes",
+        "changes={}",
         RESTARTS_FROM_SCRATCH,
         seed=34,
     ),

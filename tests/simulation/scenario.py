@@ -212,8 +212,7 @@ def draw(rng: Random, focus: Focus = ALL) -> Scenario:
     partitions = rng.choice(LOGGED_PARTITIONS if durability == "log" else focus.partitions)
     sites = rng.choice(focus.sites) if focus.sites else 0
     jobs = tuple(
-        draw_job(rng, focus, sites, number, durability, unreliable, partitions)
-        for number in range(1, 2 + (rng.random() < 0.2))
+        draw_job(rng, focus, sites, number, durability, partitions) for number in range(1, 2 + (rng.random() < 0.2))
     )
     workers = sum(rng.choice(focus.workers) for _ in range(sites or 1))
     if focus.ranks:
@@ -264,9 +263,7 @@ def _as_program(job: Job, has_ranks: bool, rng: Random, focus: Focus) -> Job:
     return program_job({"ledger": (size,)}, tables, shape.shards, has_ranks, settings)
 
 
-def draw_job(
-    rng: Random, focus: Focus, sites: int, number: int, durability: str, unreliable: bool, partitions: int
-) -> Job:
+def draw_job(rng: Random, focus: Focus, sites: int, number: int, durability: str, partitions: int) -> Job:
     """Return a job with random settings and a deterministic model."""
     mode, shards, steps = rng.choice(focus.modes), rng.choice(focus.shards), rng.choice(focus.steps)
     train: dict[str, object] = {"mode": mode, "steps": steps, "dtype": "float64", "reduce": "sum"}
@@ -308,13 +305,11 @@ def draw_job(
                 "clip_norm": clip_norm,
             },
             "server": {
-                "partitions": partitions,
+                "servers": partitions,
                 "durability": durability,
                 "snapshot_every_s": rng.choice(focus.snapshot_every_s),
                 "lease_s": rng.choice((1.0, 3.0, 10.0)),
                 "stuck_s": rng.choice((1.0, 60.0)),
-                # If messages are reordered, valid pushes can look invalid.
-                "max_bad_pushes": 1 << 30 if unreliable else 3,
             },
         }
     )

@@ -51,7 +51,7 @@ class Situations:
 
     def _before(self, engine: Engine, event: ev.Event) -> None:
         match event:
-            case ev.PolicyChanged():
+            case ev.SettingsChanged():
                 self.counts["a switch takes a sum back"] += sum(bool(c.summed_with) for c in engine.barrier.pushes)
             case ev.Pushed(gradients):
                 self.counts["several sums come in one message"] += len(gradients) > 1 and bool(gradients[0].summed_with)

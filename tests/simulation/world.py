@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import json
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import numpy as np
@@ -16,6 +18,7 @@ from paramserver.models.loading.access import Access
 from paramserver.pull_push.session_thread import RANK_IN_USE_TIMEOUT_S
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine.events import GradientHeader
+from paramserver.server.engine.health import failures
 from paramserver.server.follower.follower import Follower
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.store import Store
@@ -124,7 +127,12 @@ class World:
         store = type("ObservedStore", (_ObservedStore,), {"world": self})
         engine = self.situations.engine_class()
         rng = Random(self.seed + 2)
-        with surroundings(self.clock, self.network, rng, s.chunk_bytes, store, engine, lambda: self._job_id):
+        # If messages are reordered, valid pushes can look invalid.
+        bad_pushes = patch.object(failures, "MAX_BAD_PUSHES", 1 << 30 if s.unreliable else failures.MAX_BAD_PUSHES)
+        with (
+            bad_pushes,
+            surroundings(self.clock, self.network, rng, s.chunk_bytes, store, engine, lambda: self._job_id),
+        ):
             # Garbage collection finalizes coroutines at times that the seed does not determine.
             collects = gc.isenabled()
             gc.disable()
@@ -721,7 +729,7 @@ class World:
         after = TrainSection(**{**job.train.model_dump(), **changes})
         oracle.switching(after, self.clock.now)
         try:
-            async for reply in self._call("SetPolicy", pb.SetPolicyRequest(**changes)):
+            async for reply in self._call("Set", pb.SetRequest(changes_json=json.dumps(changes))):
                 told = Job.from_json(reply.job_json).train
                 if told not in oracle.policies and not oracle.corrupted:
                     raise Violation(f"after a switch to {after} the server has {told}")
@@ -859,8 +867,8 @@ class _ObservedStore(Store):
         if isinstance(theta, SharedVectorWriter):
             self._oracle.begun(self._host.number, self.theta)
 
-    def switch_policy(self, job: Job, keeps_gradients: bool = False) -> None:
-        super().switch_policy(job, keeps_gradients)
+    def change_settings(self, job: Job, keeps_gradients: bool = False) -> None:
+        super().change_settings(job, keeps_gradients)
         self._train = job.train
 
     def restore(self, version: int, optimizer_state: Any) -> None:

@@ -117,7 +117,7 @@ def test_sites_are_weighted_by_default_only_where_that_is_known_to_work(
     [
         ({"weighted": True, "local_steps": 4}, "weighted = true cannot be combined with local_steps = 4"),
         ({"weighted": True, "clip_norm": 0.5}, "weighted = true cannot be combined with clip_norm = 0.5"),
-        ({"updates": 100}, "updates = 100 is only for programs"),
+        ({"updates": 100}, "updates is only for programs"),
     ],
 )
 def test_settings_that_do_not_fit_are_refused_by_name(settings: dict[str, Any], text: str) -> None:

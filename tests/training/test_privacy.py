@@ -173,7 +173,7 @@ def test_a_run_reports_epsilon_but_neither_losses_nor_batch_sizes(tmp_path: Path
         "reduce": "sum",
         "local_steps": 2,
         "push": "int8",
-        "partitions": 2,
+        "servers": 2,
         "standardize": True,
         "missing": "mean",
         "batch_of": "shard",

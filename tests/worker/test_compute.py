@@ -50,7 +50,7 @@ def load():
 
 def test_a_data_function_is_called_once_and_its_arrays_are_not_copied_for_each_shard(tmp_path: Path) -> None:
     (tmp_path / "data.py").write_text(DATA)
-    data = {"source": "data.py:load", "shards": 8, "batch_size": 5}
+    data = {"source": "data.py:load", "shards": 8, "batch_size": 5, "batch_of": "shard"}
     mine = GradientComputation(
         Job.from_dict({"task": {"use": "linear_regression"}, "data": data}), Access.unrestricted(tmp_path)
     )

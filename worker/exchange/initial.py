@@ -25,6 +25,7 @@ async def send_initial(
     tables: Mapping[str, Table],
     arrays: dict[str, Array],
     divides_validation: bool = False,
+    needs_all_rows: bool = False,
 ) -> None:
     """Send the initial θ. `arrays` has its tensors, and the keys and rows of tables that do not start empty."""
     rows = {
@@ -36,7 +37,13 @@ async def send_initial(
     for table in rows.values():
         counts += rows_by_partition(table.keys, len(servers))
     layout = Layout.of(arrays, job.train.dtype)
-    header = partial(pb.Initial, shard=assignment.shard, term=assignment.term, divides_validation=divides_validation)
+    header = partial(
+        pb.Initial,
+        shard=assignment.shard,
+        term=assignment.term,
+        divides_validation=divides_validation,
+        needs_all_rows=needs_all_rows,
+    )
     first, *others = zip(servers, partition_layouts(layout, job), counts.tolist(), strict=True)
     for server, part, count in (*others, first):
         for start, chunk in chunks_of(arrays, part, server.welcome.chunk_bytes):

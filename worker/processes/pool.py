@@ -233,6 +233,9 @@ class _RemoteComputation(GradientComputation):
         except OSError as error:
             raise ModelError(f"the earlier model cannot be read: {error}") from None
 
+    def needs_all_rows(self, shard: int) -> bool:
+        return bool(self.call(shard, "the first θ", "needs_all_rows", shard))
+
     def keys(self, shard: int, step: int) -> dict[str, Keys]:
         return dict(self.call(shard, f"step {step} of shard {shard}", "keys", shard, step))
 

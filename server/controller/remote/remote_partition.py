@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import json
 import logging
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable
@@ -20,7 +21,6 @@ from paramserver.system.linux.progress import limit_unsent
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import PartitionServiceStub
 from paramserver.wire.errors import ParamserverError, StateError, Unreachable, from_rpc_error
-from paramserver.wire.job.schema import TrainSection
 from paramserver.wire.logs import warn_once
 from paramserver.wire.transport.address import port_of
 from paramserver.wire.transport.data_channel import DataChannel
@@ -142,9 +142,9 @@ class RemotePartition:
         """Tell the follower to keep a copy of its part of the best θ."""
         self.send(pb.FollowRequest(keep=pb.Keep(version=keep.version, is_extra=keep.is_extra)))
 
-    def switch_policy(self, train: TrainSection) -> None:
-        """Tell the follower to switch to a new policy."""
-        self.send(pb.FollowRequest(restage=pb.Restage(train_json=train.to_json())))
+    def change_settings(self, change: ev.ChangeSettings) -> None:
+        """Tell the follower to use other settings."""
+        self.send(pb.FollowRequest(change=pb.Change(changes_json=json.dumps(change.changes))))
 
     def why_unusable(self) -> Answer:
         """Ask the follower to check its part of the final θ; see `Partition.why_unusable`."""

@@ -60,7 +60,7 @@ def _sensitivity(job: Job, rows: Sequence[int]) -> tuple[str, str] | None:
         return f"in mode {train.mode} each update comes from a single shard", 'use mode="sync"'
     if train.is_robust:
         return f"aggregate = {train.aggregate!r} discards shards that stand out", 'use aggregate="mean"'
-    if train.backup_workers:
+    if train.mode == "sync" and train.backup_workers:
         return "rounds leave out the slowest shards", "use no backup workers"
     if job.data.batch_of == "shard" and job.data.batch_size and max(rows) > _SIZE_TOLERANCE * min(rows):
         return "small shards count as much as large ones", 'use batch_of="step"'

@@ -29,6 +29,9 @@ from paramserver.wire.logs import duration
 #: steps, one step in a thousand reaches this limit.
 MAX_DEATHS = 10
 
+#: A worker gets no more work after this many invalid pushes.
+MAX_BAD_PUSHES = 3
+
 
 def expire_leases(engine: SupervisionView, effects: list[Effect], now: float) -> Iterator[ev.Broken]:
     """End the leases of silent and stuck workers. A silence that fails the job is yielded before its leases end."""
@@ -110,7 +113,7 @@ def refuse(engine: TrainingView, refusal: ev.Refuse, effects: list[Effect], now:
     if refusal.shard in worker.shards:
         engine.leases.shards[refusal.shard].busy = False
     worker.faults += 1
-    if worker.faults < engine.job.server.max_bad_pushes:
+    if worker.faults < MAX_BAD_PUSHES:
         return None
     kind = "not_finite" if refusal.fault == "not_finite" else ""
     failed = ev.Failed(refusal.worker, f"{worker.faults} bad pushes, the last: {refusal.reason}", kind)

@@ -82,7 +82,7 @@ class Checkpointer:
         self._timer = self._start_timer()
 
     def save_if_due(self) -> None:
-        """Take a snapshot if the job has reached a milestone or has a new policy."""
+        """Take a snapshot if the job has reached a milestone or has new settings."""
         phase = self._controller.engine.phase
         job = self._controller.job
         if (phase != self._phase and self._has_parameters) or job is not self._job:

@@ -21,10 +21,10 @@ from paramserver.snapshots.engine_state import EngineState
 from paramserver.snapshots.parameters import Parameters
 from paramserver.snapshots.snapshot import Snapshot, new_secret
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.identity import differences, identity_of
-from paramserver.wire.job.length import finished_steps, schedule_of, steps_per_epoch, total_steps
+from paramserver.wire.job.identity import FILE_PREFIX, why_cannot_continue
+from paramserver.wire.job.length import finished_steps, has_more_time, schedule_of, steps_per_epoch, total_steps
 from paramserver.wire.job.methods import custom_methods
-from paramserver.wire.job.schema import LENGTH_KEYS, Job, TrainSection
+from paramserver.wire.job.schema import Changed, Job, TrainSection
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.job.states import Ending
 
@@ -32,8 +32,8 @@ from paramserver.wire.job.states import Ending
 def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
     """Return the snapshot from which `job` continues; the same object if nothing changes.
 
-    `job` must be the same problem as the snapshot's job. It may be longer, and its files may have other names and
-    versions. A stopped job trains again. A job that is done trains again only if it ended by running out of steps.
+    `job` must pass `check_can_continue`. A stopped job trains again. A job that is done trains again only if it has run
+    out of steps or time, and `job` has more. Values that clients have set stay in effect.
 
     With several servers, pass the coordinator's snapshot. Followers learn of the changes when the job begins.
 
@@ -42,21 +42,25 @@ def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
     """
     state = snapshot.engine
     parameters = snapshot.parameters
-    train = None if snapshot.train is None else _policy_for(job, snapshot.train, snapshot.job)
-    if (job, job.project, train) != (snapshot.job, snapshot.job.project, snapshot.train):
+    is_time_extended = has_more_time(snapshot.job, job) and state is not None and state.cause == "time"
+    if (job, job.project) != (snapshot.job, snapshot.job.project):
         _check_length(snapshot, job)
         _check_local_steps(snapshot, job)
-        snapshot = replace(snapshot, job=job, train=train)
+        snapshot = replace(snapshot, job=job)
     if state is None:
         return snapshot
     if parameters is None:
         # The job was stopped before it had parameters.
-        return Snapshot(snapshot.job_id, job, train=train, submitted_by=snapshot.submitted_by, secret=snapshot.secret)
+        return Snapshot(
+            snapshot.job_id, job, changes=snapshot.changes, submitted_by=snapshot.submitted_by, secret=snapshot.secret
+        )
     total = total_steps(job, [shard.rows for shard in state.shards])
     steps = finished_steps(snapshot.current_job, [shard.clock for shard in state.shards], state.empty_pushes)
     # More updates may fit into the same number of steps.
     has_more_updates = job.train.updates is not None and steps < state.finished_steps
-    if total == state.total_steps and not has_more_updates and state.phase != "stopped":
+    if is_time_extended:
+        state = state.model_copy(update={"cause": "", "reason": ""})
+    elif total == state.total_steps and not has_more_updates and state.phase != "stopped":
         return snapshot
     cause, reason = _why_over(snapshot.current_job, state, parameters, steps, total) or ("", "")
     state = state.model_copy(update={"total_steps": total, "cause": cause, "reason": reason})
@@ -73,30 +77,26 @@ def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
     return replace(snapshot, engine=state.model_copy(update={"phase": "done" if is_done else "train"}))
 
 
-def check_same_problem(saved: Job, job: Job) -> None:
-    """Check that `job` differs from a saved job only as `continued_snapshot` allows.
+def check_can_continue(saved: Job, job: Job) -> None:
+    """Check that `job` can continue a saved job. Its files may have other names and versions.
 
     Raises:
-        RequestError: if other keys differ. The message names them.
+        RequestError: if it cannot. The message names the keys that differ.
     """
-    if differing := differences(_problem(saved), _problem(job)):
+    # The client has compared the content of the files, and may have written objects of its program to new ones.
+    ignored = {FILE_PREFIX + name for name in job.versions} | (_keys_with_files(saved) & _keys_with_files(job))
+    if differing := why_cannot_continue(saved, job, ignored):
         raise RequestError(
             f"the job differs from the saved one: {'; '.join(differing)}. To continue, set these keys as they were; to "
             "train another job, choose a new run directory"
         )
 
 
-def _problem(job: Job) -> dict[str, str]:
-    """Return the part of its identity that a job must keep when it continues. Files may have other names."""
-    identity = identity_of(job.model_copy(update={"versions": {}}))
-    files = ["task.start", "data.source", "data.test", "data.validation", *custom_methods(job)]
+def _keys_with_files(job: Job) -> set[str]:
+    keys = ["task.start", "data.source", "data.test", "data.validation", *custom_methods(job)]
     if is_custom(job.task.use):
-        files.append("task.use")
-    for key in identity.keys() & files:
-        name = attrgetter(key)(job)
-        if isinstance(name, str) and name:
-            identity[key] = "a file"
-    return {key: value for key, value in identity.items() if key.removeprefix("train.") not in LENGTH_KEYS}
+        keys.append("task.use")
+    return {key for key in keys if isinstance(name := attrgetter(key)(job), str) and name}
 
 
 def continue_in(path: Path, job: Job) -> None:
@@ -117,50 +117,30 @@ def continue_in(path: Path, job: Job) -> None:
 
 
 def _continue_in(folder: Path, job: Job) -> None:
-    saved: list[Job] = []
-
-    def checked(train: TrainSection) -> TrainSection:
-        for key in ("mode", "aggregate"):
-            name = getattr(train, key)
-            if is_custom(name) and name != getattr(job.train, key):
+    def check_changes(changes: Changed) -> None:
+        named = custom_methods(job)
+        for key, name in custom_methods(job.with_changes(changes)).items():
+            if name != named.get(key):
                 raise RequestError(
-                    f"the job in {folder} was switched to train.{key} = {name!r}, which is code that this job does "
+                    f"the job in {folder} was switched to {key} = {name!r}, which is code that this job does "
                     f"not name: continue it on a server that you start with `paramserver serve --state {folder}`"
                 )
-        return train
 
     def change(snapshot: Snapshot) -> Snapshot:
-        saved.append(snapshot.job)
-        changed = continued_snapshot(snapshot, job)
-        checked(changed.train or job.train)
-        return changed
+        check_changes(snapshot.changes)
+        return continued_snapshot(snapshot, job)
 
-    def change_policy(train: TrainSection) -> TrainSection:
-        return checked(_policy_for(job, train, saved[0] if saved else job))
-
-    rewrite(folder, change, change_policy)
-
-
-def _policy_for(job: Job, train: TrainSection, saved: Job) -> TrainSection:
-    """Adapt a policy of the job `saved`: use the length of `job`, and its names for methods that were not switched."""
-    keys = [key for key in ("mode", "aggregate") if getattr(train, key) == getattr(saved.train, key)]
-    return train.model_copy(update={key: getattr(job.train, key) for key in (*LENGTH_KEYS, *keys)})
+    rewrite(folder, change, check_changes)
 
 
 def _check_length(snapshot: Snapshot, job: Job) -> None:
-    saved = snapshot.job.train
-    requested = job.train
+    """Refuse a job with fewer steps. This also compares epochs with steps, which needs the number of rows."""
     state = snapshot.engine
-    if state is not None and snapshot.parameters is not None:
-        is_shorter = total_steps(job, [shard.rows for shard in state.shards]) < state.total_steps
-    else:
-        pairs = (requested.epochs, saved.epochs), (requested.steps, saved.steps)
-        is_shorter = any(new and old and new < old for new, old in pairs)
-    if requested.updates and saved.updates:
-        is_shorter = requested.updates < saved.updates
-    if is_shorter:
+    if state is None or snapshot.parameters is None:
+        return
+    if total_steps(job, [shard.rows for shard in state.shards]) < state.total_steps:
         raise RequestError(
-            f"{_describe_length(requested)} is shorter than {_describe_length(saved)}, with which job "
+            f"{_describe_length(job.train)} is shorter than {_describe_length(snapshot.job.train)}, with which job "
             f"{snapshot.job_id} was started: a job can continue only with the same or a greater length. For a "
             "shorter one, choose a new run directory"
         )

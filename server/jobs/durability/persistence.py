@@ -119,7 +119,7 @@ class Persistence:
             self.checkpointer = None
 
     def save_if_due(self) -> None:
-        """Take a snapshot if the job is durable, and has reached a new phase or has a new policy."""
+        """Take a snapshot if the job is durable, and has reached a new phase or has new settings."""
         if self.checkpointer is not None:
             self.checkpointer.save_if_due()
 

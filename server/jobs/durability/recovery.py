@@ -15,7 +15,7 @@ from paramserver.server.storage.wal_reader import records, segments
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import Loader, resolve
-from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.job.schema import Changed
 
 log = logging.getLogger(__name__)
 
@@ -58,11 +58,11 @@ def replay_log(directory: StateDirectory, snapshot: Snapshot, load: Loader, unti
     # During the replay, the clock shows the elapsed training time.
     now = snapshot.engine.elapsed_s
     controller: Controller | None = None
-    for record, train in records(snapshot.version, segments(directory.path, directory.tag), until):
+    for record, changes in records(snapshot.version, segments(directory.path, directory.tag), until):
         # Restoring copies θ, so skip it if the log is empty.
         controller = controller or Controller(snapshot, {}, lambda: now, 0, load)  # noqa: B023 (the clock follows `now`)
         now = record.elapsed_s
-        replay_record(controller, record, train, load)
+        replay_record(controller, record, changes, load)
         check_replayed(record, controller.store, controller.engine)
     if controller is None:
         return snapshot
@@ -70,17 +70,17 @@ def replay_log(directory: StateDirectory, snapshot: Snapshot, load: Loader, unti
     return controller.snapshot(is_brief=True)
 
 
-def replay_record(controller: Controller, record: Record, train: TrainSection, load: Loader) -> None:
-    """Apply a gradient from the write-ahead log again, with the settings (`train`) in effect when it was logged.
+def replay_record(controller: Controller, record: Record, changes: Changed, load: Loader) -> None:
+    """Apply a gradient from the write-ahead log again, with the `changes` to the job at the time it was logged.
 
     The controller must have no remotes: each server replays its own log.
 
     Raises:
         StateError: if the gradient does not belong to this job.
     """
-    if train != controller.job.train:
-        job = controller.job.model_copy(update={"train": train})
-        controller.feed(ev.PolicyChanged(train, resolve(job, load)))
+    if changes != controller.changes:
+        job = controller.submitted.with_changes(changes)
+        controller.feed(ev.SettingsChanged(job, changes, resolve(job, load)))
     controller.partition.hold_logged(record.header.shard, record.values)
     controller.replayed = record
     controller.feed(ev.Replayed(record.header))

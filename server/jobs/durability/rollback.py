@@ -68,10 +68,9 @@ async def find_restore_point(
     version = newest_common_version(ranges)
     if version is None and not _may_start_again(controller, directory is not None, followers, local, ranges):
         return None
-    # Keep a policy change that was made before the first θ.
-    beginning = Snapshot(
-        controller.job_id, controller.submitted, train=controller.job.train, submitted_by=controller.submitted_by
-    )
+    # Keep changes that were made before the first θ.
+    changes = controller.changes if isinstance(controller, Controller) else {}
+    beginning = Snapshot(controller.job_id, controller.submitted, changes=changes, submitted_by=controller.submitted_by)
     if directory is None or version is None:
         return RestorePoint(version, beginning, beginning)
     return RestorePoint(version, await loop.run_in_executor(None, read_version, directory, version, load), beginning)

@@ -16,9 +16,11 @@ from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.results import applied_steps
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.wire.errors import JobFailed, JobLost, NotAllowed, NotReady, RequestError, did_you_mean
-from paramserver.wire.job.program import check_parameters, differing_arguments
+from paramserver.wire.job.identity import why_cannot_continue
+from paramserver.wire.job.length import has_more_time
+from paramserver.wire.job.program import check_parameters
 from paramserver.wire.job.program_section import PROGRAM
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.security.ownership import KeyIdentity
 
 _NEW_NAME_ADVICE = "To start a new run, choose another name"
@@ -36,8 +38,9 @@ class ProgramJobs:
     """The jobs of programs on one server, by name. Belongs to the event loop.
 
     Invariants:
-        - A name identifies one run. No request of a program erases a result. Only a request with more steps or
-          updates continues a job that is done, or that a user has stopped.
+        - A name identifies one run. No request of a program erases a result. Only a request with more steps,
+          updates or time continues a job that is done, or that a user has stopped.
+        - Settings of operation change only while the job has no workers. Until then, a worker with others just joins.
         - Workers see the end of a job only when its result is saved.
     """
 
@@ -64,8 +67,11 @@ class ProgramJobs:
                 return await self._create(name, job, caller)
             record = self.record_of(name, caller.key)
             saved = await self._settings_of(record)
-            if job is not None and job != saved:
-                await self._extend(record, saved, job, caller)
+            if job is not None and job != saved and self._should_continue_as(record, saved, job, caller):
+                await self._jobs.until_free()
+                await self._resume(record, job, caller)
+                # A job that has converged stays as it is.
+                self._check_not_ended(record, job, finished_ok and _length(job) == _length(saved))
                 return record.job_id, job
             await self._resume_if_abandoned(record.job_id)
             self._check_not_ended(record, saved, finished_ok)
@@ -83,7 +89,7 @@ class ProgramJobs:
         if job.program is None:
             raise RequestError("the job has no section `program`: submit it instead")
         check_parameters(job)
-        addresses = job.server.partitions
+        addresses = job.server.servers
         servers = self._jobs.place.partitions
         if addresses != servers:
             raise RequestError(
@@ -105,22 +111,32 @@ class ProgramJobs:
         await self._jobs.queue.submit(job_id, job, caller, name)
         return job_id, job
 
-    async def _extend(self, record: JobRecord, saved: Job, job: Job, caller: Caller) -> None:
-        differing = differing_arguments(saved, job)
-        has_ended = self._end_of(record.job_id) is not None
-        is_longer = len(differing) == 1 and _length(job) > _length(saved)
-        # Refuse to extend a job that has active workers: one of the two step counts must be a mistake.
-        if not is_longer or (not has_ended and self._jobs.programs.has_active_workers(record.job_id)):
-            state = "has already ended, and had" if has_ended else "exists with"
-            advice = _NEW_NAME_ADVICE if has_ended else f"To join it, use its settings. {_NEW_NAME_ADVICE}"
+    def _should_continue_as(self, record: JobRecord, saved: Job, job: Job, caller: Caller) -> bool:
+        """Return whether the settings of `job` replace the saved ones. If not, the caller joins the job as it is.
+
+        Raises:
+            RequestError: if `job` is another experiment.
+            NotReady: if it is longer, but the caller may not extend it.
+        """
+        end = self._end_of(record.job_id)
+        has_workers = end is None and self._jobs.programs.has_active_workers(record.job_id)
+        is_longer = _length(job) > _length(saved)
+        differing = why_cannot_continue(saved, job)
+        if is_longer and has_workers and not differing:
+            # One of the two lengths must be a mistake.
+            length = "unlimited" if _length(job) == MAX_STEPS else _length(job)
+            differing = [f"{_unit(job)} is {length}, not {_length(saved)}"]
+        if differing:
+            state = "exists with" if end is None else "has already ended, and had"
+            advice = f"To join it, use its settings. {_NEW_NAME_ADVICE}" if end is None else _NEW_NAME_ADVICE
             listed = "; ".join(differing)
             raise RequestError(f"job {record.name} {state} other settings. In your call, {listed}. {advice}")
-        if caller.key.role == "worker":
+        if is_longer and caller.key.role == "worker":
             raise NotReady(f"job {record.name} has {_length(saved)} {_unit(saved)}, and only its owner can extend it")
-        await self._jobs.until_free()
-        await self._resume(record, job, caller)
-        # A job that has converged or run out of time stays as it is.
-        self._check_not_ended(record, job, finished_ok=False)
+        if has_workers or caller.key.role == "worker":
+            return False
+        gets_more_time = end is not None and end.cause == "time" and has_more_time(saved, job)
+        return is_longer or gets_more_time or end is None or end.cause == "abandoned"
 
     async def _resume_if_abandoned(self, job_id: str) -> None:
         record = self._jobs.job_list.get(job_id)
@@ -141,7 +157,8 @@ class ProgramJobs:
         name = shlex.quote(record.name)
         if end is None or (finished_ok and end.status != "failed"):
             return
-        to_continue = f"increase {_unit(job)}" if end.status == "done" else f"run `paramserver resume {name}` first"
+        limit = "max_seconds" if end.cause == "time" else _unit(job)
+        to_continue = f"increase {limit}" if end.status == "done" else f"run `paramserver resume {name}` first"
         to_accept = "" if end.status == "failed" else ". To get its result without training, pass finished_ok=True"
         raise RequestError(
             f"job {record.name} has already ended ({end.status}: {end.reason}). {_NEW_NAME_ADVICE}. "

@@ -27,7 +27,10 @@ INDEX_GROWTH_BYTES = 16
 #: The free memory is looked up whenever the tables have grown by this much.
 CHECK_EVERY_BYTES = 4_000_000
 
-ADVICE = "Use more servers, or limit the tables with server.table_max_rows; see docs/large-data.md#large-models"
+ADVICE = (
+    "Continue on more servers, or limit the tables with server.table_max_rows. Changing that key starts a new job, "
+    "unless you use `paramserver set`; see docs/large-data.md#large-models"
+)
 
 
 class TableMemory:

@@ -65,7 +65,6 @@ class EmbeddingTable:
         self.dtype = dtype
         self._seed = seed
         self._optimizer = optimizer
-        self._limits = limits
         self._index = KeyIndex()
         self.count = 0
         #: Number of rows that were removed so far. A row counts each time it is removed.
@@ -74,15 +73,28 @@ class EmbeddingTable:
         self._rows = GrowingColumn(dtype, (table.dim,))
         self._state_type = type(optimizer.init(0, dtype))
         self._state = [GrowingColumn(dtype, (table.dim,)) for _ in self._state_type._fields]
-        evicts_rows = limits.max_rows > 0 or limits.max_age > 0
         #: The version of each row's last update; None if rows are never removed.
-        self._touched = GrowingColumn(np.dtype(np.int64)) if evicts_rows else None
-        self._columns = [self._keys, self._rows, *self._state]
-        if self._touched is not None:
-            self._columns.append(self._touched)
-        self._row_bytes = sum(column.values[0].nbytes for column in self._columns)
+        self._touched: GrowingColumn | None = None
+        self.change_limits(limits, 0)
         self._block = max(1, BLOCK_VALUES // table.dim)
         self._scratch = np.empty((optimizer.scratch_rows, self._block * table.dim), dtype)
+
+    def change_limits(self, limits: EvictionLimits, version: int) -> None:
+        """Remove rows by these limits, from the next update on.
+
+        A table without limits does not record ages, so all of its rows then count as updated at this version.
+        """
+        self._limits = limits
+        self._columns = [self._keys, self._rows, *self._state]
+        if limits.max_rows or limits.max_age:
+            if self._touched is None:
+                self._touched = GrowingColumn(np.dtype(np.int64))
+                self._touched.reserve(self.count)
+                self._touched.values[: self.count] = version
+            self._columns.append(self._touched)
+        else:
+            self._touched = None
+        self._row_bytes = sum(column.values[0].nbytes for column in self._columns)
 
     @property
     def nbytes(self) -> int:

@@ -41,10 +41,8 @@ class TableStore:
         self.dtype = np.dtype(job.train.dtype).newbyteorder("<")
         self._job = job
         self._total_steps = total_steps
-        self.place = Place(partition, job.server.partitions)
-        partitions = job.server.partitions
-        max_rows = (job.server.table_max_rows + partitions - 1) // partitions
-        limits = EvictionLimits(max_rows, job.server.table_max_age)
+        self.place = Place(partition, job.server.servers)
+        limits = _limits_of(job)
         self._rows: list[EmbeddingTable] = []
         #: Each table's learning rate divided by the job's.
         self._rates: list[float] = []
@@ -151,9 +149,12 @@ class TableStore:
         """Hold the rows of the shard's next gradient until `apply` uses them."""
         self._held[shard] = parts
 
-    def switch_policy(self, job: Job, keeps_gradients: bool = False) -> None:
-        """Continue under the policy of `job`; discard pending gradients unless `keeps_gradients` is set."""
+    def change_settings(self, job: Job, version: int, keeps_gradients: bool = False) -> None:
+        """Use the settings of `job` after this version; discard pending gradients unless `keeps_gradients` is set."""
         self._job = job
+        self._rates = [optimizer_of(job.optimizer, group)[1] for group in job.optimizer.groups_of(self.tables).values()]
+        for rows in self._rows:
+            rows.change_limits(_limits_of(job), version)
         self._summed = None
         if not keeps_gradients:
             self._held.clear()
@@ -212,6 +213,11 @@ class TableStore:
         """Fill the tables, which must be empty."""
         for rows in self._rows:
             rows.restore(contents[rows.name])
+
+
+def _limits_of(job: Job) -> EvictionLimits:
+    """Return one server's share of the limits of a table."""
+    return EvictionLimits(-(-job.server.table_max_rows // job.server.servers), job.server.table_max_age)
 
 
 def exact_sum_terms(values: Sequence[float]) -> list[float]:

@@ -1,6 +1,6 @@
 """Server-side optimizers: pure `(init, update)` pairs over blocks of one flat vector.
 
-A new optimizer needs a case in `make_optimizer`, and its name, options and defaults in `wire.job.optimizer_section`.
+A new optimizer needs its update rule in `elementwise`, and its record in `wire.job.optimizer_section`.
 """
 
 from __future__ import annotations
@@ -18,21 +18,11 @@ def make_optimizer(section: OptimizerSection, fuse: bool = kernels.AVAILABLE) ->
 
     With `fuse`, a compiled form is used if there is one. It is faster and gives bit-identical results.
     """
-    match section.name:
-        case "sgd" if fuse and section.momentum:
-            return fused.fused_momentum(section.momentum, section.nesterov, section.weight_decay)
-        case "sgd":
-            return elementwise.sgd(section.momentum, section.nesterov, section.weight_decay)
-        case "adam" | "adamw":
-            make = fused.fused_adam if fuse else elementwise.adam
-            return make(
-                section.beta1, section.beta2, section.epsilon, section.weight_decay, decoupled=section.name == "adamw"
-            )
-        case "adagrad":
-            return elementwise.adagrad(section.epsilon, section.initial_accumulator, section.weight_decay)
-        case "rmsprop":
-            return elementwise.rmsprop(section.rho, section.epsilon, section.momentum, section.weight_decay)
-        case "ftrl":
-            return elementwise.ftrl(section.l1, section.l2, section.beta)
-        case "lbfgs":
-            return lbfgs.lbfgs(section.curvature)
+    if section.uses_line_search:
+        return lbfgs.lbfgs(section.curvature)
+    if fuse and section.name == "sgd" and section.momentum:
+        return fused.fused_momentum(section.momentum, section.nesterov, section.weight_decay)
+    if fuse and section.name in ("adam", "adamw"):
+        decoupled = section.name == "adamw"
+        return fused.fused_adam(section.beta1, section.beta2, section.epsilon, section.weight_decay, decoupled)
+    return elementwise.from_section(section)

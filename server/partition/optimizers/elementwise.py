@@ -7,6 +7,24 @@ import math
 import numpy as np
 
 from paramserver.server.partition.optimizers.optimizer import Array, Optimizer, State, StepInfo, add_decay, state_with
+from paramserver.wire.job.optimizer_section import OptimizerSection
+
+
+def from_section(section: OptimizerSection) -> Optimizer:
+    """Return the elementwise optimizer that a job names, with its options."""
+    match section.name:
+        case "sgd":
+            return sgd(section.momentum, section.nesterov, section.weight_decay)
+        case "adam" | "adamw":
+            decoupled = section.name == "adamw"
+            return adam(section.beta1, section.beta2, section.epsilon, section.weight_decay, decoupled)
+        case "adagrad":
+            return adagrad(section.epsilon, section.initial_accumulator, section.weight_decay)
+        case "rmsprop":
+            return rmsprop(section.rho, section.epsilon, section.momentum, section.weight_decay)
+        case "ftrl":
+            return ftrl(section.l1, section.l2, section.beta)
+    raise NotImplementedError(f"the optimizer {section.name} has no case in {__name__}.from_section")
 
 
 def sgd(momentum: float, nesterov: bool, weight_decay: float) -> Optimizer:

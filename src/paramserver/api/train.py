@@ -20,6 +20,7 @@ from paramserver.training.progress.stderr import reading_on_stderr
 from paramserver.training.results.result import Result
 from paramserver.training.runs.same_job import finished_result, open_run
 from paramserver.training.settings.arguments import Arguments
+from paramserver.training.settings.defaults import log_method
 from paramserver.training.settings.keywords import Settings
 from paramserver.training.train_call import train_locally, train_on_server
 from paramserver.wire.transport.address import Server
@@ -78,7 +79,8 @@ def train(
         workers: number of worker processes on this machine. With 0, the model trains in this process, so you can use
             `print` and a debugger in its methods. By default, the model trains in this process, unless one worker for
             each core would save time. Ignored with `server`.
-        servers: number of server processes that share the parameters; by default `server.partitions` of the job.
+        servers: number of server processes that share the parameters; by default one, or as in the job. Ignored with
+            `server`, which knows its own number.
         server: address of a running server, whose workers train the model after the jobs that it already has.
         run: directory for the snapshots and the results of the run. The same call with the same directory continues an
             interrupted run, and returns the result of a finished one. With more `epochs` or `steps`, it trains further.
@@ -118,14 +120,14 @@ def train(
     check_transport(transport)
     show = progress_function(progress)
     is_displayed = show is not None and progress in (True, None)
-    if servers is not None:
-        settings["partitions"] = servers
+    keywords = settings if servers is None else {**settings, "servers": servers}
     sources = {"source": data, "test": test, "validation": validation}
-    arguments = Arguments(model, sources, options, settings, base, labels)
+    arguments = Arguments(model, sources, options, keywords, base, labels)
     remove_abandoned()
     with exit_on_sigterm() if server is None else nullcontext(), open_run(run, arguments, job_name) as directory:
         if (result := finished_result(directory, arguments)) is not None:
             return result
+        log_method(arguments.method_note)
         with reading_on_stderr() if is_displayed else nullcontext():
             if server is not None:
                 return train_on_server(arguments, directory, server, job_name, show, dashboard)

@@ -22,7 +22,7 @@ from paramserver.cli.server_commands import (
     jobs,
     prioritize,
     resume,
-    set_policy,
+    set_settings,
     status,
     stop,
     watch,
@@ -107,7 +107,7 @@ for _local in (demo, work, train, plan, predict, evaluate, dashboard):
     app.command()(_local)
 for _remote in (export, jobs, status, watch, logs, stop, resume, delete, prioritize, checkpoint, backup):
     app.command()(_remote)
-app.command("set")(set_policy)
+app.command("set")(set_settings)
 app.add_typer(key_app, name="key")
 
 

@@ -75,8 +75,8 @@ def train(
         int | None,
         typer.Option(
             metavar="N",
-            help="Number of server processes that share the parameters.",
-            show_default="server.partitions of the job",
+            help="Number of server processes to start, which share the parameters. Ignored with --server.",
+            show_default="as in the job",
         ),
     ] = None,
     server: Annotated[

@@ -21,6 +21,7 @@ from paramserver.training.client import Client
 from paramserver.training.progress.stderr import progress_on_stderr, transfers_on_stderr
 from paramserver.wire.command_line import server_option
 from paramserver.wire.errors import JobFailed, NotReady, RequestError
+from paramserver.wire.job.schema import SETTABLE_KEYS
 from paramserver.wire.security.printable import printable
 
 Server = Annotated[str, server_option("Address of the server: host:port, unix:PATH or @FILE.")]
@@ -183,9 +184,19 @@ def export(
             print(f"{scaling}: {', '.join(scaling_arrays)}")
 
 
-def set_policy(
+def set_settings(
     job: OwnJob = "",
     server: Server = "",
+    learning_rate: Annotated[
+        float | None, typer.Option(metavar="RATE", help="The learning rate. The optimizer keeps its state.")
+    ] = None,
+    table_max_rows: Annotated[
+        int | None, typer.Option(metavar="N", help="Maximum number of rows in an embedding table. 0: no limit.")
+    ] = None,
+    table_max_age: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="A row may be dropped after this many updates that do not touch it. 0: never."),
+    ] = None,
     mode: Annotated[str | None, typer.Option(metavar="MODE", help="sync, async or ssp.")] = None,
     backup_workers: Annotated[
         int | None,
@@ -203,11 +214,19 @@ def set_policy(
         int | None, typer.Option(metavar="N", help="async, ssp: maximum age of a gradient in versions. 0: no limit.")
     ] = None,
 ) -> None:
-    """Change the mode or the limits of the running job. Options that you leave out keep their values."""
+    """Change the learning rate, the limits of tables or the mode of the running job. The rest stays as it is."""
     with open_job_client(job, server) as client:
-        train = client.set_policy(mode, backup_workers=backup_workers, staleness=staleness, max_delay=max_delay).train
-    policy = train.model_dump(include={"mode", "backup_workers", "staleness", "max_delay"})
-    print(", ".join(f"{name} = {value}" for name, value in policy.items()))
+        changed, version = client.set(
+            learning_rate=learning_rate,
+            table_max_rows=table_max_rows,
+            table_max_age=table_max_age,
+            mode=mode,
+            backup_workers=backup_workers,
+            staleness=staleness,
+            max_delay=max_delay,
+        )
+    values = ", ".join(f"{name} = {changed.value_of(key)}" for name, key in SETTABLE_KEYS.items())
+    print(f"after version {version}: {values}")
 
 
 def backup(

@@ -21,6 +21,7 @@ from paramserver.tabular.solvers import prefers_mini_batches
 from paramserver.tabular.training_data import read_encoding
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.training.settings.arguments import Arguments
+from paramserver.training.settings.defaults import without_method_note
 from paramserver.training.settings.held_out import hold_out
 from paramserver.wire.errors import DataError, RequestError
 from paramserver.wire.job.schema import DataSection, Job
@@ -144,7 +145,9 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         is_linear = self.model is None and not self.hidden
         chooses_solver = (
             prefers_mini_batches(epochs)
-            or {"learning_rate", "optimizer", "mode"} & {*settings}
+            or settings.get("mode") not in (None, "sync")
+            or settings.get("learning_rate")
+            or settings.get("optimizer")
             or settings.get("batch_size")
         )
         if is_linear and start is not None and not chooses_solver:
@@ -348,7 +351,8 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
             start = start.with_classes(np.arange(len(self.classes_)))
         elif classes is not None and not np.array_equal(np.unique(classes), self.classes_):
             raise ValueError(f"classes are {classes}, but the first call had {self.classes_}")
-        return self._fit(rows, None, start, 1)
+        with without_method_note():
+            return self._fit(rows, None, start, 1)
 
     def _fit(
         self, rows: _Rows, validation: _Rows | None, start: TrainedModel | None, epochs: float | None, **more: Any
@@ -443,7 +447,8 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
 
     def partial_fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Train for one more epoch, on these rows. The first call fixes the categories and the scaling."""
-        return self._fit(self._partial_fit_rows(X, y, sample_weight), None, self._trained, 1)
+        with without_method_note():
+            return self._fit(self._partial_fit_rows(X, y, sample_weight), None, self._trained, 1)
 
     def predict(self, X: Any) -> NDArray[Any]:
         """Return the value of each row: shape (n,), or (n, 1) if the labels were a column."""

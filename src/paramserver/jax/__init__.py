@@ -13,11 +13,11 @@ from typing import Any
 
 from paramserver.api.train import train as _train
 from paramserver.training.results.result import Result
-from paramserver.training.settings.defaults import OPTAX_DEFAULTS
 from paramserver.training.settings.framework_names import with_canonical_names
 from paramserver.training.settings.given_shards import refuse_shards
 from paramserver.training.settings.private_calls import PrivateCall, check_separate
 from paramserver.wire.errors import RequestError
+from paramserver.wire.job.optimizer_section import record_of
 
 try:
     import jax
@@ -80,9 +80,7 @@ def train(
         JobFailed: if training failed.
     """
     settings = with_canonical_names(settings)
-    optimizer = settings.get("optimizer")
-    if isinstance(optimizer, str):
-        settings = OPTAX_DEFAULTS.get(optimizer, {}) | settings
+    settings = {**record_of(settings.get("optimizer")).optax_options, **settings}
     check_separate(settings.get("privacy"), data, validation=validation, test=test)
     refuse_shards(data)
     examples = array_examples(data)

@@ -228,7 +228,8 @@ class SimulatedClient(InProcessClient):
         until: Callable[[Moment], object] | None = None,
     ) -> None:
         # With backup workers, shuffle simultaneous pushes. Otherwise, the same workers would always be too late.
-        self._time = VirtualTime(np.random.default_rng(job.train.seed) if job.train.backup_workers else None)
+        has_backups = job.train.mode == "sync" and job.train.backup_workers
+        self._time = VirtualTime(np.random.default_rng(job.train.seed) if has_backups else None)
         self._until = until
         self._seen_version = 0
         self._time_limit_task: asyncio.Task[None] | None = None

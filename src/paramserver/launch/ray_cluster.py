@@ -85,7 +85,7 @@ class RayCluster:
         self._server_per_machine = server_per_machine
         self._state = Path(state).absolute() if state else None
         self._resources = {"num_cpus": cpus, "num_gpus": gpus}
-        #: The number of servers; set on entry. `train` uses it as `server.partitions`.
+        #: The number of servers; set on entry.
         self.servers = 1
         #: The only key that the server accepts; set on entry. Programs in other terminals need it as PARAMSERVER_KEY.
         self.key = ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import secrets
 from collections.abc import Mapping
@@ -19,14 +20,18 @@ from paramserver.pull_push.forks import allow_forks
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, RequestError
+from paramserver.wire.job.keywords import to_job_value
 from paramserver.wire.job.names import check_job_name
 from paramserver.wire.job.program import layout_of, program_job, settings_of, tables_of
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import KEYS, Job
+from paramserver.wire.job.setting import OPERATION
 from paramserver.wire.limits import MAX_ENTRIES
 from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.transport.address import Server
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.options import new_name
+
+log = logging.getLogger(__name__)
 
 
 def connect(
@@ -84,17 +89,16 @@ def connect(
     if not isinstance(name, str) or not name:
         raise RequestError(f"name is {name!r:.80}, but the job needs a name, such as 'line'")
     check_job_name(name)
-    rank = _to_python_scalar(rank)
-    workers = _to_python_scalar(workers)
+    rank = to_job_value(rank)
+    workers = to_job_value(workers)
     settings |= {"steps": steps, "updates": updates}
-    settings = {key: _to_python_scalar(value) for key, value in settings.items() if value is not None}
+    settings = {key: value for key, value in settings.items() if value is not None}
     if "dtype" in settings:
         settings["dtype"] = _dtype_name(settings["dtype"])
     allow_forks()
     with ExitStack() as on_error:
         calls = Calls(address, timeout_s)
         on_error.callback(calls.close)
-        settings.setdefault("partitions", len(calls.addresses))
         if init is None and tables is None:
             job_id, job = _join_by_name(calls, name, rank, workers, settings, finished_ok)
             initial_theta = dense = None
@@ -105,14 +109,29 @@ def connect(
             settings["dtype"] = settings.get("dtype") or dtype_of(init, tables)
             dense, rows = first_parameters(init, tables, settings["dtype"])
             shapes = {tensor: values.shape for tensor, values in dense.items()}
-            job = program_job(shapes, tables, _checked_workers(workers, rank), rank is not None, settings)
-            job_id, _ = calls.open(name, job, finished_ok)
+            workers = _checked_workers(workers, rank)
+            job = program_job(shapes, tables, workers, rank is not None, settings, len(calls.addresses))
+            job_id, job = _open(calls, name, job, finished_ok)
             initial_theta = dict(sorted(dense.items())) | rows
         session = SessionThread(address, _identity(job_id, job, rank), initial_theta, timeout_s)
         on_error.callback(session.close)
         connection = Connection(calls, session, name, job_id, job, rank, dense)
         on_error.pop_all()
     return connection
+
+
+def _open(calls: Calls, name: str, requested: Job, finished_ok: bool) -> tuple[str, Job]:
+    """Create or join a job, and return its id and its settings. Warn if it keeps other settings of operation."""
+    job_id, job = calls.open(name, requested, finished_ok)
+    for key in KEYS:
+        if key.declared.changes is OPERATION and (value := job.value_of(key)) != requested.value_of(key):
+            log.warning(
+                "job %s keeps %s = %s. Only its owner can change that, by connecting while no worker trains the job",
+                name,
+                key.name,
+                value,
+            )
+    return job_id, job
 
 
 def _join_by_name(
@@ -123,10 +142,9 @@ def _join_by_name(
     shapes = {tensor.name: tensor.shape for tensor in layout_of(saved_job).tensors}
     workers = _checked_workers(saved_job.data.shards if workers is None else workers, rank)
     # Open the job again with the caller's settings, so that the server checks them against the saved ones.
-    requested_job = program_job(
-        shapes, tables_of(saved_job), workers, rank is not None, {**settings_of(saved_job), **settings}
-    )
-    job_id, job = calls.open(name, requested_job, finished_ok)
+    settings = {**settings_of(saved_job), **settings}
+    requested_job = program_job(shapes, tables_of(saved_job), workers, rank is not None, settings, len(calls.addresses))
+    job_id, job = _open(calls, name, requested_job, finished_ok)
 
     def check_initialised() -> None:
         progress = calls.poll(job_id)
@@ -147,11 +165,6 @@ def _identity(job_id: str, job: Job, rank: int | None) -> WorkerIdentity:
     # Add a random suffix: followers identify workers by name, so a second process with this rank would otherwise
     # replace the first.
     return WorkerIdentity(f"rank-{rank}-{secrets.token_hex(3)}", (rank,), acknowledge=acknowledge, program=job_id)
-
-
-def _to_python_scalar(value: Any) -> Any:
-    """Turn a numpy scalar into a Python number."""
-    return value.item() if isinstance(value, np.generic) else value
 
 
 def _dtype_name(dtype: Any) -> str:

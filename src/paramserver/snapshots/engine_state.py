@@ -98,4 +98,6 @@ class EngineState(BaseModel):
     validation: ValidationState = ValidationState()
     #: Whether the validation data has a part for each shard.
     divides_validation: bool = False
+    #: Whether the model has computed the first rows of a table, so that no row may be removed.
+    needs_all_rows: bool = False
     sites: tuple[Site, ...] = Field(default=(), fail_fast=True)

@@ -138,7 +138,7 @@ def stored_jobs(state: Path) -> list[tuple[str, int]]:
 def stored_partitions(state: Path) -> int:
     """Return the number of servers whose state the folder holds, even if the directory of one is missing."""
     for metadata in _metadata(state):
-        return int(metadata["job"].get("server", {}).get("partitions", 1))
+        return int(metadata["job"].get("server", {}).get("servers", 1))
     # Fall back on the highest directory number. The last server starts first, so its directory is created first.
     numbers = (folder.name.removeprefix("server-") for folder in state.glob("server-*"))
     return 1 + max((int(number) for number in numbers if number.isdecimal()), default=0)

@@ -34,10 +34,10 @@ def with_partitions(job: Job, partitions: int) -> Job:
     Raises:
         JobError: if the job needs whole gradients, which only a single server has.
     """
-    if partitions == job.server.partitions:
+    if partitions == job.server.servers:
         return job
     sections = json.loads(job.to_json())
-    return Job.from_dict(sections | {"server": sections.get("server", {}) | {"partitions": partitions}})
+    return Job.from_dict(sections | {"server": sections.get("server", {}) | {"servers": partitions}})
 
 
 def check_partitionable(job: Job, option: str) -> None:
@@ -47,7 +47,7 @@ def check_partitionable(job: Job, option: str) -> None:
         JobError: if it needs a single server.
     """
     try:
-        with_partitions(job, max(job.server.partitions, 2))
+        with_partitions(job, max(job.server.servers, 2))
     except JobError as error:
         raise JobError(f"this job cannot use several servers, so leave out {option}. {error}") from None
 
@@ -68,7 +68,7 @@ def repartition(snapshots: Sequence[Snapshot], partitions: int, folder: Path | N
     first = snapshots[0]
     stored = [each.parameters for each in snapshots if each.parameters is not None]
     assert first.engine is not None
-    assert len(stored) == first.job.server.partitions
+    assert len(stored) == first.job.server.servers
     job = with_partitions(first.job, partitions)
     state = first.engine
     try:
@@ -81,7 +81,9 @@ def repartition(snapshots: Sequence[Snapshot], partitions: int, folder: Path | N
     if coordinator.best is None and state.validation.best_version:
         # As after a restart at which the servers' parts of the best θ do not match, see `Validation.forget_best`.
         state = state.model_copy(update={"validation": state.validation.without_best()})
-    followers = (Snapshot(first.job_id, job, _follower_state(state, job), each, train=first.train) for each in others)
+    followers = (
+        Snapshot(first.job_id, job, _follower_state(state, job), each, changes=first.changes) for each in others
+    )
     return [replace(first, job=job, engine=state, parameters=coordinator), *followers]
 
 

@@ -26,7 +26,7 @@ from paramserver.snapshots.table_files import whole_theta
 from paramserver.system.mapped_files import Content, mapping_of, range_in
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, StateError
-from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.job.schema import Changed, Job
 from paramserver.wire.limits import MAX_READABLE_HEADER_BYTES
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Table
@@ -59,8 +59,8 @@ class Snapshot:
     #: Columns of `History.columns`.
     history: Mapping[str, Array] | None = None
     validations: Sequence[pb.Validation] = ()
-    #: The current policy, if it was switched.
-    train: TrainSection | None = None
+    #: The values that clients have set since the job was submitted.
+    changes: Changed = field(default_factory=dict)
     #: User and host, as the client stated them; may be empty.
     submitted_by: str = ""
     #: The fields of each `Platform` that has computed θ.
@@ -75,8 +75,8 @@ class Snapshot:
 
     @property
     def current_job(self) -> Job:
-        """The job with its current policy."""
-        return self.job if self.train is None else self.job.model_copy(update={"train": self.train})
+        """The job with its current settings."""
+        return self.job.with_changes(self.changes)
 
     @property
     def erases_secret(self) -> bool:
@@ -175,7 +175,7 @@ class Snapshot:
             "platforms": self.platforms,
             "secret": "" if self.erases_secret else self.secret.hex(),
             "job": json.loads(self.job.to_json()),
-            "train": None if self.train is None else self.train.non_defaults(),
+            "changes": self.changes,
             "engine": None if self.engine is None else self.engine.model_dump(mode="json"),
             "version": self.version,
             "layout": None if params is None else [[each.name, each.shape] for each in params.layout.whole.tensors],
@@ -284,7 +284,7 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
         moments=moments,
         history=groups["history"],
         validations=[ParseDict(each, pb.Validation()) for each in record["validations"]],
-        train=None if record["train"] is None else TrainSection.model_validate(record["train"]),
+        changes=dict(record["changes"]),
         submitted_by=record["submitted_by"],
         platforms=[tuple(map(str, each)) for each in record["platforms"]],
     )

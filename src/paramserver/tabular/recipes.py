@@ -14,13 +14,12 @@ from paramserver.models.built_in import BUILT_IN
 from paramserver.tabular.columns.column_roles import ALL_FEATURES
 from paramserver.tabular.linear_units import LINEAR_MODELS
 from paramserver.wire.errors import JobError
-from paramserver.wire.job.length import CLICK_MODELS
+from paramserver.wire.job.keywords import Sections
 from paramserver.wire.job.schema import DataSection, Job
 from paramserver.wire.statistics.labels import MAX_CATEGORIES
 
-#: The user's settings by section, as in a job file.
-Sections = dict[str, dict[str, Any]]
-
+#: The built-in models for click data. By default, they learn example by example.
+CLICK_MODELS = frozenset({"sparse_logistic_regression", "factorization_machine"})
 #: Built-in models with a weight for each feature.
 DENSE_MODELS = LINEAR_MODELS | {"mlp"}
 #: The penalty `alpha` of a linear classifier. It matches scikit-learn's LogisticRegression.

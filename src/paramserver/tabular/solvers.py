@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import math
+import reprlib
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -15,19 +16,14 @@ from typing import Any
 from paramserver.models.built_in import BUILT_IN
 from paramserver.tabular.linear_units import LINEAR_MODELS
 from paramserver.tabular.readers.data_profile import DataProfile
-from paramserver.tabular.recipes import DENSE_MODELS, Sections, apply_recipe
+from paramserver.tabular.recipes import CLICK_MODELS, DENSE_MODELS, apply_recipe
 from paramserver.tabular.warm_start import open_start_at
 from paramserver.wire.errors import JobError, ParamserverError
 from paramserver.wire.job.file_names import is_url
-from paramserver.wire.job.length import CLICK_MODELS
-from paramserver.wire.job.optimizer_section import OptimizerSection
-from paramserver.wire.job.schema import LENGTH_KEYS, NEEDED_BY_SEARCH, Job, TrainSection
+from paramserver.wire.job.keywords import Sections, keyword_of
+from paramserver.wire.job.schema import KEYS, LENGTH_KEYS, Job, OnlineSection
 from paramserver.wire.job.section import is_custom
-
-#: The learning rate of each optimizer for linear models and for networks. Both assume standardised features, and labels
-#: that are either classes or standardised too.
-LINEAR_RATES = {"sgd": 0.1, "adam": 0.01, "adamw": 0.01, "adagrad": 0.5, "rmsprop": 0.01, "ftrl": 0.1}
-NETWORK_RATES = {"sgd": 0.1, "adam": 0.003, "adamw": 0.003, "adagrad": 0.03, "rmsprop": 0.003, "ftrl": 0.1}
+from paramserver.wire.job.setting import LBFGS, ONLINE, Kind
 
 #: Number of rounds that L-BFGS needs to come close to the minimum. Each round is an epoch.
 MIN_LBFGS_ROUNDS = 10
@@ -49,8 +45,13 @@ LINEAR_STEPS = 500
 #: Maximum number of epochs for a network with early stopping.
 MAX_EPOCHS = 1000
 
-#: The built-in models with embedding tables. The server chooses their epochs, see `wire.job.length`.
+#: The built-in models with embedding tables.
 _SPARSE_MODELS = CLICK_MODELS | {"matrix_factorization"}
+#: The length of a model for click data, and its exchanges. No shard should learn alone for long.
+_CLICK_ONLINE = OnlineSection(
+    epochs=10, max_examples=200_000, rows_per_exchange=2048, min_exchanges=8, max_exchanges=32
+)
+_FACTORIZATION_ONLINE = OnlineSection(epochs=20)
 #: The learning rate of a matrix factorization for one shard. With n shards, their changes are averaged, so the rate can
 #: be √n times as large.
 _FACTORIZATION_RATE = 0.07
@@ -62,15 +63,15 @@ _FTRL_BATCH_RANGE = (64, 16_384)
 _FTRL_BATCH = 1024
 #: A typical size of a row in a file, for data whose rows were not counted.
 _ROW_BYTES = 100
-#: Keys of the section `train` that can be set without turning off local SGD.
-_LOCAL_SGD_COMPATIBLE_KEYS = frozenset({"epochs", "steps", "seed", "dtype", "local_steps", "local_learning_rate"})
 #: Examples per shard between two exchanges in local SGD. A larger number is faster, but each shard then learns
 #: longer without the updates of the others.
 _LOCAL_EXAMPLES = 25_000
 
 
-def choose_problem(sections: Sections, use: str, base: Path, profile: DataProfile, earlier: Job | None) -> str:
-    """Apply the recipe of a model, choose L-BFGS if it suits, and return the name of the model that is trained.
+def choose_problem(
+    sections: Sections, use: str, base: Path, profile: DataProfile, earlier: Job | None
+) -> tuple[str, Job | None]:
+    """Apply the recipe of a model. Return the name of the model that is trained, and the job that it starts from.
 
     For the arguments, see `training.settings.defaults.fill_in`.
     A name that is not built in refers to a user-defined model.
@@ -79,7 +80,6 @@ def choose_problem(sections: Sections, use: str, base: Path, profile: DataProfil
         JobError: if the model cannot be trained privately.
     """
     data = sections["data"]
-    optimizer = sections["optimizer"]
     is_large = profile.is_sparse and profile.nbytes > _MAX_SPARSE_BYTES
     if use == "logistic_regression" and (data.get("hash") or is_large):
         # Switch to the sparse variant, which handles any number of features and data that does not fit in memory.
@@ -88,29 +88,67 @@ def choose_problem(sections: Sections, use: str, base: Path, profile: DataProfil
         raise JobError(f"{use} cannot be combined with privacy, which must hide the rows that a batch looks up")
     earlier = earlier or _read_warm_start_job(_earlier_model(sections), base)
     apply_recipe(sections, use, profile.is_sparse, earlier)
-    if use in CLICK_MODELS and earlier is not None and earlier.task.use == use and not earlier.train.uses_local_steps:
-        _inherit_optimizer(sections, earlier)
-    if _uses_lbfgs(use, sections):
+    return use, earlier
+
+
+def choose_method(sections: Sections, use: str, profile: DataProfile, earlier: Job | None) -> str:
+    """Choose L-BFGS if it suits. Return the setting that replaces the model's default method; empty if none does.
+
+    Linear models run L-BFGS by default, and sparse models learn example by example.
+    """
+    optimizer = sections["optimizer"]
+    cause = ""
+    if use in LINEAR_MODELS and "name" not in optimizer and not (cause := _why_not_lbfgs(sections)):
         optimizer["name"] = "lbfgs"
-        if use in LINEAR_MODELS:
-            optimizer.setdefault("curvature", True)
+    if use in LINEAR_MODELS and optimizer.get("name") == "lbfgs":
+        optimizer.setdefault("curvature", True)
+    if use in _SPARSE_MODELS:
+        cause = _why_not_online(sections)
+    is_same_model = use in CLICK_MODELS and earlier is not None and earlier.task.use == use
+    if is_same_model and earlier is not None and not earlier.train.uses_local_steps:
+        cause = _inherit_optimizer(sections, earlier) or cause
     if use in CLICK_MODELS and optimizer.get("name") == "ftrl":
         _choose_ftrl_steps(sections, profile)
-    return use
+    return cause
 
 
-def choose_steps(sections: Sections, use: str, rows: int) -> None:
-    """Choose the epochs and the local steps of a built-in model, once its shards and batches are chosen."""
+def choose_steps(sections: Sections, use: str, rows: int, is_replaced: bool) -> None:
+    """Choose the epochs and the local steps of a built-in model, once its shards and batches are chosen.
+
+    `is_replaced` says whether `choose_method` has returned a setting.
+    """
     takes_steps = sections["optimizer"].get("name") != "lbfgs"
     if use in BUILT_IN and takes_steps and _earlier_model(sections) and not _has_early_stopping(sections):
         # More epochs would fit the new rows alone, and undo what the earlier model has learnt.
         _default_to_one_epoch(sections)
     if use in DENSE_MODELS and takes_steps:
         _choose_epochs(sections, rows, has_layers=use == "mlp")
-    for section, chosen in _local_sgd_settings(use, sections).items():
-        sections.setdefault(section, {}).update(chosen)
-    if use in CLICK_MODELS and sections.get("train", {}).get("local_update") == "difference":
-        _refuse_quantization(sections.get("wire", {}), use)
+    sections.pop("online", None)
+    if use not in _SPARSE_MODELS:
+        return
+    train = sections.setdefault("train", {})
+    if not is_replaced:
+        _choose_local_steps(sections, use)
+    if train.get("local_update") == "difference":
+        sections["online"] = _online_section(sections, use).model_dump()
+        if use in CLICK_MODELS:
+            _refuse_quantization(sections.get("wire", {}), use)
+
+
+def describe_method(sections: Sections, use: str, cause: str) -> str:
+    """Say which method trains a model instead of its default, and why. Empty if the user has named that method."""
+    name = sections["optimizer"]["name"]
+    if use in LINEAR_MODELS:
+        return (
+            f"{use} takes steps with {name} instead of running lbfgs, because of {cause}. It may stop short of the "
+            "minimum; if the loss is still falling at the end, train for more epochs"
+        )
+    if sections["train"].get("local_update") == "difference":
+        return ""
+    return (
+        f"{use} takes steps on batches with {name} instead of learning example by example, because of {cause}. This "
+        "is often less accurate"
+    )
 
 
 def default_optimizer(sections: Sections, use: str) -> str:
@@ -123,43 +161,60 @@ def default_optimizer(sections: Sections, use: str) -> str:
         # Only with the squared error does the size of the gradient indicate a suitable step size.
         return "adam"
     # Adagrad cannot diverge, however correlated the features are, but its steps suit only standardised labels.
-    asks_for_sgd = {"learning_rate", "momentum", "nesterov"} & {*sections["optimizer"]}
+    optimizer = sections["optimizer"]
+    asks_for_sgd = "learning_rate" in optimizer or optimizer.get("momentum") or optimizer.get("nesterov")
     return "adagrad" if sections["data"].get("standardize_label") and not asks_for_sgd else "sgd"
 
 
-def choose_rate(sections: Sections, use: str) -> None:
-    """Choose the learning rate of a built-in model, once its optimizer is chosen."""
-    optimizer = sections["optimizer"]
-    has_layers = use == "mlp"
-    rates = NETWORK_RATES if has_layers else LINEAR_RATES
-    if optimizer["name"] in rates:
-        optimizer.setdefault("learning_rate", rates[optimizer["name"]])
-    if optimizer["name"] == "adagrad" and not has_layers:
-        # Without an initial accumulator, the first steps would be too large at this learning rate.
-        optimizer.setdefault("initial_accumulator", 1.0)
-
-
-def _uses_lbfgs(model: str, sections: Sections) -> bool:
-    """Return whether training uses L-BFGS to search for the minimum of the loss.
-
-    It does if the user asks for it, and for linear models unless the user's settings imply another method.
-    """
-    name = sections["optimizer"].get("name")
-    if name is not None:
-        return bool(name == "lbfgs")
+def _why_not_lbfgs(sections: Sections) -> str:
+    """Return the setting with which a linear model takes steps instead of running L-BFGS; empty if there is none."""
+    data = sections["data"]
     train = sections.get("train", {})
-    if model not in LINEAR_MODELS or sections.get("privacy") is not None:
-        return False
-    if sections["optimizer"] or sections["data"].get("hash") or "steps" in train:
-        return False
-    if prefers_mini_batches(train.get("epochs")):
-        return False
+    if sections.get("privacy") is not None:
+        return "privacy"
     if _earlier_model(sections):
         # L-BFGS reaches the same minimum from any starting point, so it would forget the earlier data.
-        return False
-    keys = (key.split(".") for key in NEEDED_BY_SEARCH)
-    settings = {f"{section}.{key}": sections.get(section, {}).get(key) for section, key in keys}
-    return all(value in (None, NEEDED_BY_SEARCH[key]) for key, value in settings.items())
+        return "start"
+    if prefers_mini_batches(train.get("epochs")):
+        return f"epochs={train['epochs']}"
+    # The default of these keys is that they are missing, so any value asks for steps.
+    for name, value in (
+        ("batch_size", data.get("batch_size")),
+        ("steps", train.get("steps")),
+        ("learning_rate", sections["optimizer"].get("learning_rate")),
+        ("hash", data.get("hash")),
+    ):
+        if value:
+            return f"{name}={value!r}"
+    return _first_unsupported(sections, LBFGS)
+
+
+def _why_not_online(sections: Sections) -> str:
+    """Return the setting with which a sparse model does not learn example by example; empty if there is none."""
+    train = sections.get("train", {})
+    mode = train.get("mode", "sync")
+    # For now, the sparse models learn example by example only if every round has all shards.
+    if mode != "sync" or train.get("backup_workers"):
+        return f"mode={mode!r}" if mode != "sync" else f"backup_workers={train['backup_workers']}"
+    name = sections["optimizer"].get("name", "sgd")
+    if name != "sgd":
+        return f"optimizer={name!r}"
+    if train.get("local_update") == "gradient":
+        return "local_update='gradient'"
+    if sections["data"].get("batch_size") == 0:
+        return "batch_size=0"
+    return _first_unsupported(sections, ONLINE)
+
+
+def _first_unsupported(sections: Sections, method: Kind) -> str:
+    """Return the first setting that a method does not support. Defaults and keys of other modes do not count."""
+    train = sections.get("train", {})
+    for key in KEYS:
+        value = (sections.get(key.section) or {}).get(key.name, key.default)
+        has_effect = value != key.default and key.declared.has_effect(train.get("mode", "sync"), train.get("weighted"))
+        if has_effect and method not in key.declared.kinds:
+            return f"{keyword_of(key)}={reprlib.repr(value)}"
+    return ""
 
 
 def prefers_mini_batches(epochs: Any) -> bool:
@@ -188,6 +243,8 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
         return
     # Extra epochs would spend privacy budget.
     allows_more = sections.get("privacy") is None
+    steps_per_epoch = math.ceil(rows / batch) if rows and batch else 1
+    wanted_epochs = min(DEFAULT_EPOCH_RANGE[1], math.ceil(positive_or_zero(train.get("min_steps")) / steps_per_epoch))
     if has_layers and _has_early_stopping(sections):
         train["epochs"] = MAX_EPOCHS
     elif not rows and allows_more and _has_files_or_sites(sections["data"]):
@@ -195,11 +252,11 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
         train.setdefault("min_steps", NETWORK_STEPS if has_layers else LINEAR_STEPS)
     elif has_layers and rows and batch:
         min_epochs, max_epochs = DEFAULT_EPOCH_RANGE
-        train["epochs"] = max(min_epochs, min(max_epochs, NETWORK_STEPS * batch // rows))
+        train["epochs"] = max(min_epochs, min(max_epochs, max(NETWORK_STEPS * batch // rows, wanted_epochs)))
         if rows <= FEW_ROWS and _is_wide(sections) and sections["optimizer"].get("name", "adam") == "adam":
             sections["optimizer"].setdefault("learning_rate", FEW_ROWS_RATE)
     elif not has_layers and rows and allows_more:
-        train["epochs"] = max(DEFAULT_EPOCH_RANGE[0], LINEAR_STEPS * min(batch or rows, rows) // rows)
+        train["epochs"] = max(DEFAULT_EPOCH_RANGE[0], LINEAR_STEPS * min(batch or rows, rows) // rows, wanted_epochs)
 
 
 def _has_early_stopping(sections: Sections) -> bool:
@@ -212,19 +269,20 @@ def _default_to_one_epoch(sections: Sections) -> None:
         train["epochs"] = 1
 
 
-def _inherit_optimizer(sections: Sections, earlier: Job) -> None:
-    """Keep the optimizer of a model that did not learn example by example, unless the user names another.
+def _inherit_optimizer(sections: Sections, earlier: Job) -> str:
+    """Keep the optimizer of a model that did not learn example by example, and return why; empty if it is not kept.
 
     Its rows do not record how much they have seen, so the default update would let a small day overwrite them.
     """
     optimizer = sections["optimizer"]
     train = sections.setdefault("train", {})
     if "name" in optimizer or "local_update" in train:
-        return
+        return ""
     train["local_update"] = "gradient"
     train.setdefault("reduce", earlier.train.reduce)
     inherited = earlier.optimizer.model_dump(exclude_defaults=True) | {"name": earlier.optimizer.name}
     optimizer.update(inherited | optimizer)
+    return "start, whose model was trained in that way"
 
 
 def _choose_ftrl_steps(sections: Sections, profile: DataProfile) -> None:
@@ -260,32 +318,30 @@ def _has_files_or_sites(data: Mapping[str, Any]) -> bool:
     return bool(data.get("sites")) or is_url(source) or not is_custom(source)
 
 
-def _local_sgd_settings(use: str, sections: Sections) -> Sections:
-    """Return the settings for local SGD, with which a sparse model learns one example at a time.
-
-    The result is {} for other models, and if the user has chosen another way of learning.
-    """
-    data, train, optimizer = (sections.get(section, {}) for section in ("data", "train", "optimizer"))
-    if use not in _SPARSE_MODELS or "local_update" in train:
-        return {}
-    if any(train[key] != TrainSection.default_of(key) for key in train.keys() - _LOCAL_SGD_COMPATIBLE_KEYS):
-        return {}
-    if any(optimizer[key] != OptimizerSection.default_of(key) for key in optimizer.keys() - {"learning_rate"}):
-        return {}
+def _choose_local_steps(sections: Sections, use: str) -> None:
+    """Choose the settings of local SGD, with which a sparse model learns one example at a time."""
+    data, train, optimizer = sections["data"], sections["train"], sections["optimizer"]
     shards = positive_or_zero(data["shards"])
     rate = optimizer.get("learning_rate", 1)
     batch = positive_or_zero(data["batch_size"]) * (shards if data["batch_of"] == "shard" else 1)
     if not batch or not isinstance(rate, int | float) or not rate > 0:
-        # A batch size of 0 means all rows. Invalid values are reported when the job is created.
-        return {}
+        # Invalid values are reported when the job is created.
+        return
     default_rate = 1.0 if use in CLICK_MODELS else _FACTORIZATION_RATE * math.sqrt(shards)
-    chosen = {
-        "local_steps": max(1, _LOCAL_EXAMPLES * shards // max(batch, shards)),
-        "local_update": "difference",
-        "local_learning_rate": optimizer.get("learning_rate", default_rate),
-    }
-    chosen |= {key: train[key] for key in chosen if key in train}
-    return {"train": chosen, "optimizer": {"name": "sgd", "learning_rate": 1.0}}
+    train.setdefault("local_steps", max(1, _LOCAL_EXAMPLES * shards // max(batch, shards)))
+    train.setdefault("local_update", "difference")
+    if train.get("local_learning_rate") is None:
+        # The rate that the user has in mind is that of the examples. The server only averages the shards' changes.
+        train["local_learning_rate"] = optimizer.pop("learning_rate", default_rate)
+    optimizer.setdefault("name", "sgd")
+    optimizer.setdefault("learning_rate", 1.0)
+
+
+def _online_section(sections: Sections, use: str) -> OnlineSection:
+    if use not in CLICK_MODELS:
+        return _FACTORIZATION_ONLINE
+    # Early stopping ends the training before it overfits, so it may take all epochs.
+    return _CLICK_ONLINE.model_copy(update={"max_examples": 0}) if _has_early_stopping(sections) else _CLICK_ONLINE
 
 
 def positive_or_zero(value: Any) -> int:

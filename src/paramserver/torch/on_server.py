@@ -29,7 +29,7 @@ from paramserver.training.settings.framework_names import with_canonical_names
 from paramserver.training.settings.given_shards import refuse_shards
 from paramserver.training.settings.private_calls import PrivateCall, check_separate, remember
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.optimizer_section import DEFAULT_LEARNING_RATES
+from paramserver.wire.job.optimizer_section import OPTIMIZERS
 from paramserver.wire.job.privacy import REPEATED_ROWS
 from paramserver.wire.transport.address import Server
 
@@ -100,11 +100,7 @@ def _with_optimizer_name(settings: dict[str, Any]) -> dict[str, Any]:
                 "with paramserver.torch.join(module, optimizer, scheduler)"
             )
     name = settings.get("optimizer")
-    return (
-        settings | {"optimizer": name.lower()}
-        if isinstance(name, str) and name.lower() in DEFAULT_LEARNING_RATES
-        else settings
-    )
+    return settings | {"optimizer": name.lower()} if isinstance(name, str) and name.lower() in OPTIMIZERS else settings
 
 
 def _is_of_torch_optim(value: Any) -> bool:

@@ -66,7 +66,7 @@ class Client(ControlClient):
         """Send the job's files, and fill in the defaults of its model."""
         from paramserver.training.settings.defaults import complete
 
-        return complete(super()._prepare(job, job_id, absent_s), Access.unrestricted(job.folder))
+        return complete(super()._prepare(job, job_id, absent_s), Access.unrestricted(job.folder), logs_method=True)
 
     def pull(self, best: bool = False, *, file: str | Path | None = None) -> tuple[dict[str, Array], int]:
         """Return the parameters by name, and their version.

@@ -20,7 +20,7 @@ from paramserver.models.embeddings import declared_tables
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.models.loading.model_names import load_model, method_loader
-from paramserver.snapshots.repartition import check_partitionable, with_partitions
+from paramserver.snapshots.repartition import check_partitionable
 from paramserver.system.cores import usable_cores
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.tabular.readers.data_profile import visible_files
@@ -31,6 +31,7 @@ from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.runs.same_job import finished_result, open_run
 from paramserver.training.runs.server_attempt import ServerAttempt
 from paramserver.training.settings.arguments import Arguments
+from paramserver.training.settings.defaults import log_method
 from paramserver.wire.errors import DataError, RequestError
 from paramserver.wire.job.methods import resolve
 from paramserver.wire.job.names import check_job_name
@@ -141,11 +142,12 @@ def submit(
     """Submit a job as `train` does, and return its status at once; the result if the run is finished already."""
     if servers is not None:
         check_counts(1, servers)
-        settings["partitions"] = servers
+        settings["servers"] = servers
     arguments = Arguments.of_job(job, **settings)
     with open_run(run, arguments, job_name) as directory:
         if (result := finished_result(directory, arguments)) is not None:
             return result
+        log_method(arguments.method_note)
         with _new_server_attempt(arguments, directory, server, job_name) as attempt, Client(server) as client:
             return attempt.detach(client)
 
@@ -157,7 +159,6 @@ def _new_server_attempt(
     job = arguments.for_remote_workers()
     if isinstance(server, RayCluster) and server.servers > 1:
         check_partitionable(job, "server_per_machine")
-        job = with_partitions(job, server.servers).in_folder(job.folder)
     if job.data.test:
         check_model(job, arguments.access)
     return ServerAttempt(with_project(job.in_folder(arguments.base)), directory, arguments.access, name)
@@ -188,7 +189,7 @@ def default_workers(job: Job) -> int:
 
 def needs_workers(job: Job, access: Access) -> bool:
     """Return whether a job needs worker processes from the start, because of several servers or large data."""
-    return job.server.partitions > 1 or has_large_data(job, access)
+    return job.server.servers > 1 or has_large_data(job, access)
 
 
 def has_large_data(job: Job, access: Access) -> bool:

@@ -527,23 +527,17 @@ class DeleteResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
-class SetPolicyRequest(_message.Message):
-    __slots__ = ("mode", "backup_workers", "staleness", "max_delay", "job_id", "user")
-    MODE_FIELD_NUMBER: _ClassVar[int]
-    BACKUP_WORKERS_FIELD_NUMBER: _ClassVar[int]
-    STALENESS_FIELD_NUMBER: _ClassVar[int]
-    MAX_DELAY_FIELD_NUMBER: _ClassVar[int]
+class SetRequest(_message.Message):
+    __slots__ = ("changes_json", "job_id", "user")
+    CHANGES_JSON_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
-    mode: str
-    backup_workers: int
-    staleness: int
-    max_delay: int
+    changes_json: str
     job_id: str
     user: str
-    def __init__(self, mode: _Optional[str] = ..., backup_workers: _Optional[int] = ..., staleness: _Optional[int] = ..., max_delay: _Optional[int] = ..., job_id: _Optional[str] = ..., user: _Optional[str] = ...) -> None: ...
+    def __init__(self, changes_json: _Optional[str] = ..., job_id: _Optional[str] = ..., user: _Optional[str] = ...) -> None: ...
 
-class SetPolicyResponse(_message.Message):
+class SetResponse(_message.Message):
     __slots__ = ("version", "job_json")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     JOB_JSON_FIELD_NUMBER: _ClassVar[int]

@@ -89,10 +89,10 @@ class ControlServiceStub(object):
                 request_serializer=paramserver_dot_v1_dot_control__pb2.DeleteRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_control__pb2.DeleteResponse.FromString,
                 _registered_method=True)
-        self.SetPolicy = channel.unary_unary(
-                '/paramserver.v1.ControlService/SetPolicy',
-                request_serializer=paramserver_dot_v1_dot_control__pb2.SetPolicyRequest.SerializeToString,
-                response_deserializer=paramserver_dot_v1_dot_control__pb2.SetPolicyResponse.FromString,
+        self.Set = channel.unary_unary(
+                '/paramserver.v1.ControlService/Set',
+                request_serializer=paramserver_dot_v1_dot_control__pb2.SetRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_control__pb2.SetResponse.FromString,
                 _registered_method=True)
         self.Snapshot = channel.unary_unary(
                 '/paramserver.v1.ControlService/Snapshot',
@@ -202,11 +202,11 @@ class ControlServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def SetPolicy(self, request, context):
-        """Changes the consistency policy of the running job. θ stays as it is; the current steps are computed again.
-        Returns when the policy is on disk. INVALID_ARGUMENT: a value is out of bounds, and nothing has changed.
-        NOT_FOUND: no job is running. DATA_LOSS: the policy has changed, but the server could not write this to disk, so a
-        restart would undo it.
+    def Set(self, request, context):
+        """Changes settings of the running job. θ and the optimizer's state stay as they are. If the consistency policy changes,
+        the current steps are computed again. Returns when the change is on disk. INVALID_ARGUMENT: a key cannot change or
+        a value is out of bounds, and nothing has changed. NOT_FOUND: no job is running. DATA_LOSS: the settings have
+        changed, but the server could not write this to disk, so a restart would undo it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -288,10 +288,10 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     request_deserializer=paramserver_dot_v1_dot_control__pb2.DeleteRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_control__pb2.DeleteResponse.SerializeToString,
             ),
-            'SetPolicy': grpc.unary_unary_rpc_method_handler(
-                    servicer.SetPolicy,
-                    request_deserializer=paramserver_dot_v1_dot_control__pb2.SetPolicyRequest.FromString,
-                    response_serializer=paramserver_dot_v1_dot_control__pb2.SetPolicyResponse.SerializeToString,
+            'Set': grpc.unary_unary_rpc_method_handler(
+                    servicer.Set,
+                    request_deserializer=paramserver_dot_v1_dot_control__pb2.SetRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_control__pb2.SetResponse.SerializeToString,
             ),
             'Snapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.Snapshot,
@@ -595,7 +595,7 @@ class ControlService(object):
             _registered_method=True)
 
     @staticmethod
-    def SetPolicy(request,
+    def Set(request,
             target,
             options=(),
             channel_credentials=None,
@@ -608,9 +608,9 @@ class ControlService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/paramserver.v1.ControlService/SetPolicy',
-            paramserver_dot_v1_dot_control__pb2.SetPolicyRequest.SerializeToString,
-            paramserver_dot_v1_dot_control__pb2.SetPolicyResponse.FromString,
+            '/paramserver.v1.ControlService/Set',
+            paramserver_dot_v1_dot_control__pb2.SetRequest.SerializeToString,
+            paramserver_dot_v1_dot_control__pb2.SetResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -10,12 +10,12 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class FollowRequest(_message.Message):
-    __slots__ = ("lead", "begin", "prepare", "apply", "restage", "save", "capture", "over", "sum_up", "move", "keep", "check", "chunk", "keys", "discard")
+    __slots__ = ("lead", "begin", "prepare", "apply", "change", "save", "capture", "over", "sum_up", "move", "keep", "check", "chunk", "keys", "discard")
     LEAD_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
     APPLY_FIELD_NUMBER: _ClassVar[int]
-    RESTAGE_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_FIELD_NUMBER: _ClassVar[int]
     SAVE_FIELD_NUMBER: _ClassVar[int]
     CAPTURE_FIELD_NUMBER: _ClassVar[int]
     OVER_FIELD_NUMBER: _ClassVar[int]
@@ -30,7 +30,7 @@ class FollowRequest(_message.Message):
     begin: Begin
     prepare: Prepare
     apply: Apply
-    restage: Restage
+    change: Change
     save: Save
     capture: Capture
     over: Over
@@ -41,7 +41,7 @@ class FollowRequest(_message.Message):
     chunk: _common_pb2.SnapshotChunk
     keys: _admin_pb2.KeyEntries
     discard: Discard
-    def __init__(self, lead: _Optional[_Union[Lead, _Mapping]] = ..., begin: _Optional[_Union[Begin, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., apply: _Optional[_Union[Apply, _Mapping]] = ..., restage: _Optional[_Union[Restage, _Mapping]] = ..., save: _Optional[_Union[Save, _Mapping]] = ..., capture: _Optional[_Union[Capture, _Mapping]] = ..., over: _Optional[_Union[Over, _Mapping]] = ..., sum_up: _Optional[_Union[SumUp, _Mapping]] = ..., move: _Optional[_Union[_training_pb2.Move, _Mapping]] = ..., keep: _Optional[_Union[Keep, _Mapping]] = ..., check: _Optional[_Union[Check, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.SnapshotChunk, _Mapping]] = ..., keys: _Optional[_Union[_admin_pb2.KeyEntries, _Mapping]] = ..., discard: _Optional[_Union[Discard, _Mapping]] = ...) -> None: ...
+    def __init__(self, lead: _Optional[_Union[Lead, _Mapping]] = ..., begin: _Optional[_Union[Begin, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., apply: _Optional[_Union[Apply, _Mapping]] = ..., change: _Optional[_Union[Change, _Mapping]] = ..., save: _Optional[_Union[Save, _Mapping]] = ..., capture: _Optional[_Union[Capture, _Mapping]] = ..., over: _Optional[_Union[Over, _Mapping]] = ..., sum_up: _Optional[_Union[SumUp, _Mapping]] = ..., move: _Optional[_Union[_training_pb2.Move, _Mapping]] = ..., keep: _Optional[_Union[Keep, _Mapping]] = ..., check: _Optional[_Union[Check, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.SnapshotChunk, _Mapping]] = ..., keys: _Optional[_Union[_admin_pb2.KeyEntries, _Mapping]] = ..., discard: _Optional[_Union[Discard, _Mapping]] = ...) -> None: ...
 
 class FollowResponse(_message.Message):
     __slots__ = ("following", "begun", "prepared", "initialised", "held", "bad", "saved", "beat", "sums", "broken", "moved", "logged", "checked", "received", "out_of_memory", "discarded")
@@ -106,7 +106,7 @@ class Following(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., versions: _Optional[_Iterable[int]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., reaches: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Begin(_message.Message):
-    __slots__ = ("job_id", "job_json", "version", "term", "train_json", "total_steps", "best", "source", "owner", "keeps", "most_state_bytes")
+    __slots__ = ("job_id", "job_json", "version", "term", "changes_json", "total_steps", "best", "source", "owner", "keeps", "most_state_bytes")
     class Source(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         SOURCE_UNSPECIFIED: _ClassVar[Begin.Source]
@@ -126,7 +126,7 @@ class Begin(_message.Message):
     JOB_JSON_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
-    TRAIN_JSON_FIELD_NUMBER: _ClassVar[int]
+    CHANGES_JSON_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -137,14 +137,14 @@ class Begin(_message.Message):
     job_json: str
     version: int
     term: int
-    train_json: str
+    changes_json: str
     total_steps: int
     best: int
     source: Begin.Source
     owner: str
     keeps: _containers.ScalarMap[str, bool]
     most_state_bytes: int
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., train_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ..., owner: _Optional[str] = ..., keeps: _Optional[_Mapping[str, bool]] = ..., most_state_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., changes_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ..., owner: _Optional[str] = ..., keeps: _Optional[_Mapping[str, bool]] = ..., most_state_bytes: _Optional[int] = ...) -> None: ...
 
 class Received(_message.Message):
     __slots__ = ("error",)
@@ -264,11 +264,11 @@ class Counted(_message.Message):
     rest: _containers.RepeatedCompositeFieldContainer[Counted]
     def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., samples: _Optional[int] = ..., denominator: _Optional[float] = ..., rest: _Optional[_Iterable[_Union[Counted, _Mapping]]] = ...) -> None: ...
 
-class Restage(_message.Message):
-    __slots__ = ("train_json",)
-    TRAIN_JSON_FIELD_NUMBER: _ClassVar[int]
-    train_json: str
-    def __init__(self, train_json: _Optional[str] = ...) -> None: ...
+class Change(_message.Message):
+    __slots__ = ("changes_json",)
+    CHANGES_JSON_FIELD_NUMBER: _ClassVar[int]
+    changes_json: str
+    def __init__(self, changes_json: _Optional[str] = ...) -> None: ...
 
 class Save(_message.Message):
     __slots__ = ("common",)

@@ -148,13 +148,13 @@ def test_a_call_that_waits_for_the_disk_of_the_server_has_no_deadline(control: C
 
     service.script.update(
         Submit=[answered(pb.SubmitResponse())],
-        SetPolicy=[answered(pb.SetPolicyResponse(job_json=job.to_json()))],
+        Set=[answered(pb.SetResponse(job_json=job.to_json()))],
         Snapshot=[answered(pb.SnapshotResponse())],
         Stop=[answered(pb.StopResponse(version=7))],
     )
     with Client(address, timeout_s=0.5) as client:
         client.submit(job)
-        client.set_policy("async")
+        client.set(mode="async")
         client.checkpoint()
         assert client.stop() == 7
     assert len(left) == 4

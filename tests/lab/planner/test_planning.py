@@ -36,7 +36,11 @@ learning_rate = 0.1
 
 
 def long_job() -> ps.Job:
-    return make_job(data={"shards": 2, "batch_size": 32}, train={"steps": 10**6}, optimizer={"learning_rate": 0.01})
+    return make_job(
+        data={"shards": 2, "batch_size": 32, "batch_of": "shard"},
+        train={"steps": 10**6},
+        optimizer={"learning_rate": 0.01},
+    )
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from paramserver import Client, Job, JobFailed, RequestError
-from paramserver.launch.local.cluster import LocalCluster, check_counts
+from paramserver.launch.local.cluster import LocalCluster, OneJobCluster, check_counts
 from paramserver.wire.security.keys import INSECURE, KEY_VARIABLE, new_key, own_key, use_key_for
 from tests.support.jobs import make_job
 from tests.support.processes.cluster import has_ended, until
@@ -76,7 +76,7 @@ def start_training(folder: Path) -> tuple[subprocess.Popen[str], list[int]]:
 def train_with(folder: Path, workers: int, act: Callable[[], None]) -> None:
     """Train with child processes of this process, and act at every update once they train."""
     (folder / "job.toml").write_text(LONG)
-    cluster = LocalCluster(workers, folder, folder, restarts=0, is_for_one_job=True)
+    cluster = OneJobCluster(workers, folder, folder, restarts=0)
     with cluster, Client(cluster.address) as client:
         client.submit(Job.from_toml(folder / "job.toml"))
         for update in client.watch(cluster.check):
@@ -206,7 +206,7 @@ def test_local_processes_accept_only_their_own_key(
     with LocalCluster(1, tmp_path, servers=servers) as cluster:
         with Client(cluster.address) as client:
             cluster.wait_for_workers(client)
-            client.submit(make_job(train={"steps": 3}, server={"partitions": servers}))
+            client.submit(make_job(train={"steps": 3}, server={"servers": servers}))
             assert [*client.watch()][-1].status.state == "done"
             client.pull()
         # Another client has at most the user's key.

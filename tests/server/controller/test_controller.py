@@ -17,7 +17,7 @@ from paramserver.wire.errors import NotReady, Unreachable
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
 
-JOB = Job.from_dict({"task": {"use": "t"}, "data": {"source": "d"}, "server": {"partitions": 2}})
+JOB = Job.from_dict({"task": {"use": "t"}, "data": {"source": "d"}, "server": {"servers": 2}})
 
 
 class Remote:

@@ -63,7 +63,7 @@ class PartialPush:
 
 def test_a_policy_switch_refuses_a_partly_received_push() -> None:
     half = PartialPush()
-    half.controller.set_policy({"mode": "async"})
+    half.controller.change_settings({"mode": "async"})
     half.push(1)
     assert half.controller.engine.version == 0
     # Without the refusal, the worker would skip the new assignment as a duplicate.

@@ -95,7 +95,7 @@ def test_every_step_counts_once_across_policy_switches() -> None:
             store = training.controller.store
             assert store is not None
             before = store.theta.tobytes(), store.version
-            training.controller.set_policy(plan.pop(version))
+            training.controller.change_settings(plan.pop(version))
             assert (store.theta.tobytes(), store.version) == before
             modes.append(training.controller.job.train.mode)
 
@@ -119,13 +119,12 @@ def test_a_snapshot_after_a_switch_continues_under_the_new_policy() -> None:
 
     def switch(training: Training) -> None:
         if not kept and training.controller.engine.version >= 20:
-            training.controller.set_policy({"mode": "sync"})
+            training.controller.change_settings({"mode": "sync"})
             kept.append(training.controller.snapshot())
 
     Training(make_job(mode="async"), on_message=switch).finish(at_once, slower(7))
     (snapshot,) = kept
-    assert snapshot.train is not None
-    assert snapshot.train.mode == "sync"
+    assert snapshot.changes == {"mode": "sync"}
     assert snapshot.engine is not None
     clocks = [shard.clock for shard in snapshot.engine.shards]
     assert max(clocks) - min(clocks) > 1
@@ -150,7 +149,7 @@ def test_a_wrong_policy_is_refused_and_changes_nothing(changes: dict[str, Any], 
     training = Training(make_job())
     before = training.controller.job
     with pytest.raises(JobError, match=told):
-        training.controller.set_policy(changes)
+        training.controller.change_settings(changes)
     assert training.controller.job == before
 
 
@@ -228,9 +227,10 @@ def test_a_switch_discards_the_open_round_and_recalls_running_assignments() -> N
     push(engine, 0)
     push(engine, 2)
     assert (engine.clocks, engine.samples) == ([1, 0, 1, 0], 64)
-    train = make_job(mode="async").train
-    *taken_back, restage = engine.handle(ev.PolicyChanged(train, BUILT_IN), 0.0)
-    assert restage == ev.SwitchPolicy(train)
+    changes = {"mode": "async"}
+    job = engine.job.with_changes(changes)
+    *taken_back, change = engine.handle(ev.SettingsChanged(job, changes, BUILT_IN), 0.0)
+    assert change == ev.ChangeSettings(job, changes)
     # A worker that had pushed gets a refusal. Otherwise it would skip the same work as a duplicate.
     assert [(e.worker, e.shard, e.step, e.code) for e in taken_back if isinstance(e, ev.Refuse)] == [
         ("w0", 0, 0, ev.Code.STALE),

@@ -214,7 +214,7 @@ def test_a_worker_continues_if_its_step_is_recalled_while_it_pulls_rows() -> Non
         nonlocal asked
         asked += 1
         if asked > 40 and asked % 7 == 0 and (policy := next(changes, None)) is not None:
-            training.controller.set_policy(policy)
+            training.controller.change_settings(policy)
 
     training.on_message = change
     training.finish(at_once, at_once)

@@ -700,10 +700,12 @@ class EngineMachine(RuleBasedStateMachine):
     def switch_policy(self, policy: PolicyChoice, really: int) -> None:
         if really == 3 and not self.model.over:
             policy = policy._replace(backup_workers=min(policy.backup_workers, self.model.shards - 1))
-            self.model.switch(policy)
-            train = make_job(policy, self.model.shards, self.model.total).train
-            effects = self.feed(ev.PolicyChanged(train, BUILT_IN))
-            assert ev.SwitchPolicy(train) in effects
+            job = make_job(policy, self.model.shards, self.model.total)
+            if job.train != self.engine.job.train:
+                self.model.switch(policy)
+            changes = {"mode": job.train.mode}
+            effects = self.feed(ev.SettingsChanged(job, changes, BUILT_IN))
+            assert ev.ChangeSettings(job, changes) in effects
 
     @invariant()
     def reported_counts_match_the_model(self) -> None:

@@ -155,7 +155,8 @@ def test_the_step_continues_after_a_switch_to_async_despite_earlier_empty_pushes
     cluster = program(1, mode="ssp")
     for _ in range(20):
         cluster.finish("0", samples=0)
-    cluster.feed(ev.PolicyChanged(cluster.engine.job.train.model_copy(update={"mode": "async"}), BUILT_IN))
+    changes = {"mode": "async"}
+    cluster.feed(ev.SettingsChanged(cluster.engine.job.with_changes(changes), changes, BUILT_IN))
     for _ in range(3):
         cluster.finish("0")
     assert cluster.engine.step == 20 + cluster.engine.version > 20

@@ -44,7 +44,7 @@ def test_a_killed_server_continues_with_a_custom_mode(cluster: Cluster, count: i
     servers.coordinator.when(lambda status: status.version > 10)
     with Client(servers.coordinator.address) as client:
         if is_switched:
-            client.set_policy(mode)
+            client.set(mode=mode)
         saved = client.checkpoint().version
     servers.kill(0)
     status = servers.coordinator.when(lambda status: bool(status.workers) and status.workers[0].pushes > 10)
@@ -105,4 +105,4 @@ def test_a_part_of_the_parameters_is_not_served_as_the_whole(cluster: Cluster) -
     servers.coordinator.process.wait()
     status, said = cluster.run("server", "--listen", "127.0.0.1:0", "--state", str(cluster.folder / "state-0"))
     assert status
-    assert "was saved with server.partitions = 2, but this server is one of 1" in said
+    assert "was saved by 2 servers, but this server is one of 1" in said

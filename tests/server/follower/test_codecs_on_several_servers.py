@@ -53,7 +53,7 @@ def test_each_partition_decodes_its_part_as_a_single_server_would(wire: dict[str
     """Partitions begin within blocks, tensors and matrix rows. Most of them are longer than a chunk."""
     shapes = [("a", (7,)), ("m", (300, 700)), ("b", (GRID + 5,)), ("n", (3, 5, 7)), ("z", ())]
     layout = Layout(shapes, "float32")
-    job = make_job(wire, server={"partitions": partitions})
+    job = make_job(wire, server={"servers": partitions})
     chunk = chunk_elements(job, 4 * GRID)
     alone, several = (
         Encoder(make_job(wire), BUILT_IN, layout, [chunk]),

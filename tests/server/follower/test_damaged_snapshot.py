@@ -30,7 +30,7 @@ def test_a_damaged_snapshot_is_not_mistaken_for_a_missing_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, durability: str, damaged: int
 ) -> None:
     tables = job(train__steps=1_000_000, server__durability=durability).model_dump()
-    tables["server"]["partitions"] = 2
+    tables["server"]["servers"] = 2
 
     async def scenario() -> None:
         servers = Servers(2, tmp_path)

@@ -24,7 +24,7 @@ def test_a_follower_without_memory_does_not_block_later_snapshots(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sections = job(train__steps=1_000_000, server__durability="snapshot").model_dump()
-    sections["server"]["partitions"] = 2
+    sections["server"]["servers"] = 2
 
     async def scenario() -> None:
         servers = Servers(2, tmp_path)

@@ -19,7 +19,7 @@ def make_engine(shards: int = 2, **train: object) -> FollowerEngine:
         "task": {"use": "linear_regression"},
         "data": {"source": "x.npz", "shards": shards},
         "train": train,
-        "server": {"partitions": 2},
+        "server": {"servers": 2},
     }
     engine = FollowerEngine(Job.from_dict(tables))
     engine.prepare(total_steps=10)

@@ -69,7 +69,7 @@ def record(version: int, squares: float | None = None) -> Record:
 def segment(folder: Path, serial: int, base: int, last: int, safe: int) -> tuple[SegmentName, Path]:
     """Write a segment with the gradients after `base` up to `last`, marked as durable up to `safe`."""
     name = SegmentName(serial, "0123abcd", base, bytes([serial] * 8))
-    pieces = [*opening(name, job().train, base)]
+    pieces = [*opening(name, {}, base)]
     for version in range(base + 1, last + 1):
         pieces += encode(name.segment_id, record(version), base)
     file = folder / str(name)
@@ -116,7 +116,7 @@ def test_the_squared_norm_over_all_servers_is_part_of_a_record(squares: float | 
 
 def test_an_update_is_replayed_with_its_recorded_norm() -> None:
     clipped = job(optimizer__name="sgd", optimizer__clip_norm=1.0, train__dtype="float64")
-    clipped = Job.from_dict(clipped.model_dump() | {"server": {"partitions": 2}})
+    clipped = Job.from_dict(clipped.model_dump() | {"server": {"servers": 2}})
     part, gradient = divide(Layout([("w", (4,))], "float64"), 2)[0], np.array([3.0, 4.0])
     header = GradientHeader("w", 0, 1, 0, 0, 1, 1.0)
 
@@ -133,7 +133,7 @@ def test_an_update_is_replayed_with_its_recorded_norm() -> None:
     run = Controller(Snapshot("job", clipped), {}, lambda: 0.0, 0, load=load_nothing)
     run.engine.phase, run.engine.total_steps = "train", 8
     run.partition.store = again = Store(clipped, BUILT_IN, part, [np.zeros(2)], 8)
-    replay_record(run, Record(1, 1, 0.0, header, [gradient.data], 169.0), clipped.train, load_nothing)
+    replay_record(run, Record(1, 1, 0.0, header, [gradient.data], 169.0), {}, load_nothing)
     assert again.theta.tobytes() == before.theta.tobytes()
     np.testing.assert_allclose(before.theta, -0.1 * gradient / 13.0)
 

@@ -68,7 +68,7 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
 ) -> None:
     plain = job(train__mode="sync", server__durability="snapshot", optimizer__name="sgd").model_dump()
     undisturbed = train(monkeypatch, plain, 1)
-    plain["server"]["partitions"] = COUNT
+    plain["server"]["servers"] = COUNT
     middle, found = 3, {}
 
     async def scenario() -> None:
@@ -135,7 +135,7 @@ def test_a_server_refuses_the_state_directory_of_another_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tables = job(train__mode="sync", server__durability="snapshot", optimizer__name="sgd").model_dump()
-    tables["server"]["partitions"] = COUNT
+    tables["server"]["servers"] = COUNT
 
     async def train_and_save() -> None:
         servers = Servers(COUNT, tmp_path)

@@ -57,7 +57,7 @@ def test_the_norm_of_a_median_has_the_bits_of_one_server(monkeypatch: pytest.Mon
         ({"train": {"refuse_norm": 1.0}}, "train.refuse_norm = 1 needs whole gradients"),
         (
             {"optimizer": {"name": "lamb.py:Lamb"}},
-            "with server.partitions = 2 each server holds a part of them: use 'sgd'",
+            "each of the 2 servers holds a part of them: use 'sgd'",
         ),
         ({"wire": {"push": "top_k.py:TopK"}}, "use 'int8', or one server"),
         ({"wire": {"pull": "int4"}, "optimizer": {"clip_norm": 1.0}}, "with wire.pull = 'int4' needs whole gradients"),
@@ -65,6 +65,6 @@ def test_the_norm_of_a_median_has_the_bits_of_one_server(monkeypatch: pytest.Mon
 )
 def test_several_servers_refuse_options_that_need_whole_gradients(feature: dict[str, Any], message: str) -> None:
     tables = make_job("mlp", feature).model_dump()
-    tables["server"]["partitions"] = 2
+    tables["server"]["servers"] = 2
     with pytest.raises(JobError, match=re.escape(message)):
         Job.from_dict(tables)

@@ -79,7 +79,7 @@ def test_a_backup_worker_a_switched_policy_and_a_stop_reach_all_servers(cluster:
     with Client(coordinator.address) as client:
         for mode in ("async", "ssp", "sync"):
             version = client.status().version
-            assert client.set_policy(mode, backup_workers=0).train.mode == mode
+            assert client.set(mode=mode, backup_workers=0).job.train.mode == mode
             coordinator.when(lambda s, v=version: s.version >= v + 50)
         found = client.checkpoint()
         assert found.version >= version
@@ -151,14 +151,11 @@ def test_a_worker_that_expects_another_partition_is_refused(cluster: Cluster) ->
         assert expected in said
     with Client(second.address) as client, pytest.raises(RequestError, match="name the coordinator, partition 0"):
         client.submit(Job.from_dict(job()))
-    with (
-        Client(first.address) as client,
-        pytest.raises(RequestError, match=r"server\.partitions = 1, but this is part"),
-    ):
-        client.submit(Job.from_dict(job()))
-    alone = cluster.server()
-    with Client(alone.address) as client, pytest.raises(RequestError, match="allowed here is 1"):
-        client.submit(Job.from_dict(partitioned(job(), 2)))
+    # Servers that are running know their number, whatever the job says.
+    for server, count, asked in ((first, 2, 1), (cluster.server(), 1, 2)):
+        with Client(server.address) as client:
+            client.submit(Job.from_dict(partitioned(job(), asked)))
+            assert Job.from_json(client.status().job_json).server.servers == count
     wrong = cluster.server("127.0.0.1:0", "--partition", "0/3", "--peers", f"{second.address},{second.address}")
     until(lambda: "the coordinator takes it for partition" in wrong.status().reason, "the complaint")
     status, said = cluster.run("server", "--partition", "2/2")

@@ -76,6 +76,7 @@ def test_a_worker_reports_a_nan_gradient_that_the_servers_refused(
     monkeypatch: pytest.MonkeyPatch, count: int, shares: bool
 ) -> None:
     """The servers find the NaN before the worker does. It does not matter which partition holds it."""
-    job = make_job(server={"max_bad_pushes": 1000})
+    monkeypatch.setattr("paramserver.server.engine.health.failures.MAX_BAD_PUSHES", 1000)
+    job = make_job()
     with pytest.raises(AssertionError, match="shard 1, step 3: gradient 'w' holds nan"):
         train(monkeypatch, job, count, computes=dict.fromkeys("ab", sometimes_nan), shares=shares)

@@ -113,7 +113,7 @@ def test_an_exact_sum_does_not_depend_on_how_its_terms_are_partitioned(values: l
 
 
 def test_status_counts_the_rows_of_all_servers(monkeypatch: pytest.MonkeyPatch) -> None:
-    job = Job.from_dict(make_job().model_dump() | {"server": {"partitions": 2}})
+    job = Job.from_dict(make_job().model_dump() | {"server": {"servers": 2}})
 
     async def run() -> None:
         servers = Servers(2)

@@ -120,5 +120,5 @@ def test_a_script_with_a_time_limit_is_refused() -> None:
     sections = {"task": {"use": "train.py"}, "data": {"source": "train.py"}, "script": {}}
     kinds = JobManager().kinds
     kinds.check_job(Job.from_dict(sections))
-    with pytest.raises(RequestError, match="remove the section `stop`"):
+    with pytest.raises(RequestError, match=r"max_seconds = 5\.0 does not apply to a script"):
         kinds.check_job(Job.from_dict(sections | {"stop": {"max_seconds": 5}}))

@@ -78,7 +78,7 @@ class Changing(Logged):
         super().look()
         if self.due and self.controller.engine.version >= self.due[0]:
             if self.due.pop(0) == 6:
-                self.controller.set_policy({"mode": self.after})
+                self.controller.change_settings({"mode": self.after})
                 super().look()
             else:
                 self.checkpointer._start_snapshot()

@@ -61,8 +61,8 @@ FAULTS: dict[str, Callable[[dict[str, Any], dict[str, Any]], object]] = {
     "no rows": lambda record, _: record["engine"]["shards"][0].update(rows=0),
     "huge version": lambda record, _: record["engine"].update(version=2**64),
     "steps that were not trained": lambda record, _: record["engine"].update(finished_steps=5),
-    "another seed in the policy": lambda record, _: record.update(train={"steps": 4, "seed": 1}),
-    "code in the policy": lambda record, _: record.update(train={"steps": 4, "mode": "os:system"}),
+    "another seed in the policy": lambda record, _: record.update(changes={"seed": 1}),
+    "code in the policy": lambda record, _: record.update(changes={"mode": "os:system"}),
     "another problem": lambda record, _: record["job"]["optimizer"].update(learning_rate=9.0),
     "a secret": lambda record, _: record.update(secret="00"),
     "huge best version": lambda record, _: record["engine"]["validation"].update(best_version=2**64),
@@ -122,7 +122,7 @@ def test_a_header_that_is_costly_to_parse_is_refused_cheaply(snapshot: Snapshot)
         (record | {"other": [[]] * 10**6}, "values in its header"),
         (record | {"validations": [{}] * 10**5}, "100,000 validations"),
         (record | {"engine": record["engine"] | {"shards": [{}] * 10**5}}, "Field required"),
-        (record | {"job": record["job"] | {"server": {"partitions": 1024}}}, "for 1024 servers"),
+        (record | {"job": record["job"] | {"server": {"servers": 1024}}}, "for 1024 servers"),
         (record | {"train": dict.fromkeys(map(str, range(50_000)), 0)}, "50,000 values are wrong"),
     ):
         chunk = as_chunk(costly, arrays)

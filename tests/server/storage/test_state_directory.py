@@ -18,7 +18,7 @@ import paramserver.snapshots.snapshot as snapshot_module
 from paramserver.server.storage.state_directory import TERMS_PER_START, StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
-from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.job.schema import Job
 from paramserver.wire.limits import KEPT_JOBS
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.support.storage.state_directory import JOB, listing, opened, refused_untouched, snapshot
@@ -34,7 +34,7 @@ def plain(s: Snapshot) -> dict[str, Any]:
         "moments": None if s.moments is None else (s.moments.count, s.moments.to_flat().tobytes()),
         "theta": None if p is None else (p.layout.tensors, p.theta.dtype, p.theta.tobytes()),
         "optimizer": None if p is None else {name: a.tobytes() for name, a in p.optimizer_state.items()},
-        "train": s.train,
+        "changes": s.changes,
         "history": {name: (a.dtype, a.tobytes()) for name, a in (s.history or {}).items()},
     }
 
@@ -44,7 +44,7 @@ def reopened(path: Path) -> Snapshot | None:
         return directory.pop_newest()
 
 
-SWITCHED = replace(snapshot(), train=TrainSection(mode="ssp", staleness=5))
+SWITCHED = replace(snapshot(), changes={"mode": "ssp", "staleness": 5})
 
 
 @pytest.mark.parametrize(

@@ -270,9 +270,9 @@ class Switching(Crashing):
     def look(self) -> None:
         version = self.controller.engine.version
         if self.controller.engine.phase == "train" and version == 5 and self.controller.job.train.mode == "async":
-            self.controller.set_policy({"mode": "sync"})
+            self.controller.change_settings({"mode": "sync"})
         elif version == 8 and self.controller.job.train.mode == "sync":
-            self.controller.set_policy({"mode": "ssp", "staleness": 2})
+            self.controller.change_settings({"mode": "ssp", "staleness": 2})
         super().look()
 
 
@@ -287,7 +287,7 @@ def test_a_policy_switch_is_replayed_at_the_same_version(tmp_path: Path) -> None
             before = training.states[found.version]
             assert state_of(found)["theta"] == before["theta"]
             assert state_of(found)["optimizer"] == before["optimizer"]
-            modes.add("async" if found.train is None else found.train.mode)
+            modes.add(found.current_job.train.mode)
     assert modes == {"async", "sync", "ssp"}
 
 

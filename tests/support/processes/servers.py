@@ -62,7 +62,7 @@ class Servers:
 
 
 def partitioned(tables: dict[str, Any], count: int) -> dict[str, Any]:
-    return {**tables, "server": {**tables.get("server", {}), "partitions": count}}
+    return {**tables, "server": {**tables.get("server", {}), "servers": count}}
 
 
 def start(cluster: Cluster, listen: str = "127.0.0.1:0") -> Control:

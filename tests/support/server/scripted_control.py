@@ -51,8 +51,8 @@ class ScriptedControl(rpc.ControlServiceServicer):
     def Timeline(self, request: Any, context: grpc.ServicerContext) -> Any:
         return self.answer("Timeline", request, context)
 
-    def SetPolicy(self, request: Any, context: grpc.ServicerContext) -> Any:
-        return self.answer("SetPolicy", request, context)
+    def Set(self, request: Any, context: grpc.ServicerContext) -> Any:
+        return self.answer("Set", request, context)
 
     def Snapshot(self, request: Any, context: grpc.ServicerContext) -> Any:
         return self.answer("Snapshot", request, context)

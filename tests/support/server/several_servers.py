@@ -366,7 +366,7 @@ def train(
 ) -> dict[str, bytes]:
     """Train a job on the given number of servers and return the bits of θ."""
     tables = (job if isinstance(job, Job) else Job.from_dict(job)).model_dump()
-    tables["server"]["partitions"] = count
+    tables["server"]["servers"] = count
     theta: dict[str, Array] = {}
 
     async def run() -> None:

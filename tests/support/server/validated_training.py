@@ -17,7 +17,14 @@ START = 100.0
 
 def make_job(epochs: float = 4, mode: str = "sync", every: float = 1.0, **stop: Any) -> Job:
     """Return a job of two shards with four steps in an epoch."""
-    data = {"source": "rows", "validation": "others", "validate_every": every, "shards": 2, "batch_size": 2}
+    data = {
+        "source": "rows",
+        "validation": "others",
+        "validate_every": every,
+        "shards": 2,
+        "batch_size": 2,
+        "batch_of": "shard",
+    }
     train = {"epochs": epochs, "mode": mode}
     return Job.from_dict({"task": {"use": "model"}, "data": data, "train": train, "stop": stop})
 

@@ -34,7 +34,7 @@ def rows() -> tuple[Any, Any]:
 def job(**changes: Any) -> Job:
     tables: dict[str, dict[str, Any]] = {
         "task": {"use": "linear_regression"},
-        "data": {"source": f"{__name__}:rows", "shards": SHARDS, "batch_size": 2},
+        "data": {"source": f"{__name__}:rows", "shards": SHARDS, "batch_size": 2, "batch_of": "shard"},
         "train": {"mode": "async", "steps": STEPS},
         "optimizer": {"name": "adam", "learning_rate": 0.1},
         "server": {"durability": "log", "snapshot_every_s": 3600.0},
@@ -58,7 +58,7 @@ def state_of(snapshot: Snapshot | None) -> dict[str, Any]:
         "theta": snapshot.parameters.theta.tobytes(),
         "optimizer": {name: array.tobytes() for name, array in snapshot.parameters.optimizer_state.items()},
         "history": history,
-        "train": snapshot.train,
+        "changes": snapshot.changes,
     }
 
 

@@ -47,7 +47,7 @@ task = {{ use = "line.py:Line", options.word = "{word}" }}
 data = {{ source = "data.npz", shards = 1, batch_size = 0 }}
 train = {{ steps = {steps}, dtype = "float64", mode = "{mode}" }}
 optimizer = {{ name = "sgd", learning_rate = {rate}, schedule = "constant" }}
-server = {{ partitions = {servers}, durability = "{durability}" }}
+server = {{ servers = {servers}, durability = "{durability}" }}
 """
 
 

@@ -35,7 +35,7 @@ class Model:
 def job_of(folder: Path, steps: int, servers: int = 1, **sections: dict[str, Any]) -> Job:
     if not (folder / "model.py").exists():
         (folder / "model.py").write_text(MODEL)
-    server = {"partitions": servers, "snapshot_every_s": 0.1} | sections.pop("server", {})
+    server = {"servers": servers, "snapshot_every_s": 0.1} | sections.pop("server", {})
     base = {"data": {"shards": 2}, "train": {"steps": steps}, "optimizer": {"name": "adam"}}
     return make_job(task={"use": "model.py:Model"}, server=server, **base | sections).in_folder(folder)
 

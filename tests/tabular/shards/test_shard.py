@@ -35,7 +35,7 @@ def job(source, dtype="float32", **data):
     return Job.from_dict(
         {
             "task": {"use": "softmax_regression"},
-            "data": {"source": source, "shards": 4, "batch_size": 3, **data},
+            "data": {"source": source, "shards": 4, "batch_size": 3, "batch_of": "shard", **data},
             "train": {"dtype": dtype, "seed": 11},
         }
     )

@@ -18,7 +18,7 @@ from paramserver.training.runs.launched_run import launch_job
     [
         ({"train": {"refuse_norm": 9.0}}, 2, True, "leave out --server-per-machine.*refuse_norm = 9 needs whole"),
         ({}, 0, True, "set WORLD_SIZE"),
-        ({"server": {"partitions": 2}}, 2, False, "add --server-per-machine"),
+        ({"server": {"servers": 2}}, 2, False, "add --server-per-machine"),
     ],
 )
 def test_every_rank_refuses_an_impossible_number_of_servers(

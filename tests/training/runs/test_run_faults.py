@@ -44,7 +44,7 @@ def test_a_job_that_waits_in_a_run_directory_is_removed(tmp_path: Path, servers:
     task = {"use": "subprocess:run", "options": {"args": ["touch", str(marker)]}}
     with closing(StateDirectory(state)) as directory:
         files = JobRecords(directory)
-        waiting = files.write_snapshots([Snapshot.first("other", make_job(task=task, server={"partitions": servers}))])
+        waiting = files.write_snapshots([Snapshot.first("other", make_job(task=task, server={"servers": servers}))])
         files.write([JobRecord(job_id="other", name="other", key="admin", waiting=waiting)])
     (state / "unknown").mkdir()
     assert train(10, run=run, workers=1, servers=servers).steps == 10

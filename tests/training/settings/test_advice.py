@@ -18,7 +18,7 @@ Y = X @ [1.0, 2.0]
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"optimizer": "lbfgs", "mode": "async"}, r"set mode='sync'"),
+        ({"optimizer": "lbfgs", "mode": "async"}, r"Leave out mode"),
         ({"shards": 10**4}, r"set shards=\d+ or less"),
         ({"optimizer": "sgd", "learning_rate": 1e9, "steps": 500}, r"lower learning_rate=1e\+09"),
     ],

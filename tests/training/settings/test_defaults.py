@@ -13,7 +13,7 @@ import paramserver as ps
 from paramserver.cli import main
 from paramserver.models.loading.access import Access
 from paramserver.training.settings.defaults import complete
-from paramserver.wire.job.optimizer_section import DEFAULT_LEARNING_RATES, OPTIMIZER_OPTIONS
+from paramserver.wire.job.optimizer_section import OPTIMIZERS
 
 DATA = {"source": "builtin:breast_cancer/train", "test": "builtin:breast_cancer/test"}
 DENSE = ["linear_regression", "logistic_regression", "softmax_regression", "mlp"]
@@ -90,8 +90,7 @@ def test_naming_a_default_changes_nothing(use: str) -> None:
 @pytest.mark.long
 def test_every_optimizer_learns_at_its_default_rate() -> None:
     # L-BFGS chooses its step size itself.
-    assert {*DEFAULT_LEARNING_RATES, "lbfgs"} == OPTIMIZER_OPTIONS.keys()
-    for name in DEFAULT_LEARNING_RATES:
+    for name in sorted(OPTIMIZERS.keys() - {"lbfgs"}):
         result = ps.train(job(optimizer={"name": name}), workers=0)
         assert result.metrics["test_accuracy"] > 0.9, name
 

@@ -208,8 +208,8 @@ def test_json_that_is_not_an_object_is_refused(text: str, said: str) -> None:
 
 
 def test_a_default_of_the_format_that_conflicts_with_a_key_is_a_job_error() -> None:
-    with pytest.raises(JobError, match=r"data\.batch_of = 'shard' cannot be combined with privacy"):
-        Job.from_json(json.dumps(MINIMAL | {"privacy": {"clip": 1.0, "noise": 1.0, "delta": 1e-5}}))
+    with pytest.raises(JobError, match=r"data\.batch_size = 256 cannot be combined with optimizer\.name = 'lbfgs'"):
+        Job.from_json(json.dumps(MINIMAL | {"optimizer": {"name": "lbfgs"}}))
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 from pydantic import ValidationError
 
 from paramserver.wire.errors import JobError
-from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS, OptimizerSection, TensorGroup
+from paramserver.wire.job.optimizer_section import OPTIMIZERS, OptimizerSection, TensorGroup
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.schema_errors import explain_fault
 
@@ -19,11 +19,9 @@ def refusal(**options: Any) -> str:
     return str(caught.value)
 
 
-def test_every_optimizer_has_its_options_listed() -> None:
-    names = OptimizerSection.model_fields["name"].annotation.__args__  # type: ignore[union-attr]
-    assert set(names) == set(OPTIMIZER_OPTIONS)
-    listed = {option for options in OPTIMIZER_OPTIONS.values() for option in options}
-    assert listed <= set(OptimizerSection.model_fields)
+def test_the_records_list_exactly_the_fields_that_are_options() -> None:
+    listed = {option for record in OPTIMIZERS.values() for option in record.options}
+    assert sorted(listed) == OptimizerSection.options()
 
 
 def test_an_option_of_another_optimizer_is_refused_with_the_valid_options() -> None:

@@ -26,7 +26,7 @@ def job(wire: dict[str, Any], **tables: Any) -> Job:
         ({"push": "int8", "exact_every": 5}, {}, "only for your own compressor"),
         ({"push": "int8", "error_feedback": True}, {}, "error_feedback is only for your own compressor"),
         ({"push": "a.py:A", "error_feedback": False, "exact_every": 5}, {}, "found error_feedback = false"),
-        ({"push": "a.py:A", "error_feedback": False}, {"server": {"partitions": 2}}, "needs whole gradients"),
+        ({"push": "a.py:A", "error_feedback": False}, {"server": {"servers": 2}}, "needs whole gradients"),
         ({"push": "topk"}, {}, "copy examples/methods/top_k.py to your folder and set wire.push = 'top_k.py:TopK'"),
     ],
 )

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import re
-import runpy
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from paramserver.wire.job import schema
-from paramserver.wire.job.schema import DataSection, Job
-from paramserver.wire.transport import features as module
+from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.features import FEATURES, required_features
 
 DOCUMENT = (Path(__file__).parents[3] / "docs/wire-format.md").read_text(encoding="utf-8")
@@ -46,21 +43,8 @@ def test_a_job_requires_the_features_that_change_the_work_of_its_workers(
     assert required_features(make_job(**tables), has_tables=True) == [*features, "tables"]
 
 
-def test_a_new_key_is_a_feature_unless_it_is_listed(monkeypatch: pytest.MonkeyPatch) -> None:
-    class NewData(DataSection):
-        augment: bool = False
-
-    class NewJob(Job):
-        data: NewData
-
-    monkeypatch.setitem(schema.SECTIONS, "data", NewData)
-    later = runpy.run_path(module.__file__)
-    job = NewJob.from_dict({"task": {"use": "mlp"}, "data": {"source": "a", "augment": True}})
-    assert later["required_features"](job) == ["data.augment"]
-    assert set(later["FEATURES"]) - set(FEATURES) == {"data.augment"}
-
-
 def test_the_document_lists_every_feature() -> None:
-    table = DOCUMENT.split("### Features")[1].split("###")[0]
-    first_column = "".join(re.findall(r"^\|([^|]+)\|", table, re.MULTILINE))
-    assert re.findall(r"`([^`]+)`", first_column) == list(FEATURES)
+    section = DOCUMENT.split("### Features")[1].split("###")[0]
+    first_column = "".join(re.findall(r"^\|([^|]+)\|", section, re.MULTILINE))
+    others = section.partition("<!-- other features -->")[2]
+    assert sorted(re.findall(r"`([^`]+)`", first_column + others)) == sorted(FEATURES)

@@ -122,7 +122,7 @@ def test_chunks_for_one_server_without_shared_memory_reuse_one_buffer() -> None:
 
 
 def test_an_encoding_error_is_raised_before_any_server_gets_its_part() -> None:
-    asked = Job.from_dict(job(push="bf16").model_dump() | {"server": {"partitions": 2}})
+    asked = Job.from_dict(job(push="bf16").model_dump() | {"server": {"servers": 2}})
     gradient = gradients(1)[0]
     gradient[75_003] = np.nan
     with pytest.raises(ModelError, match="holds nan"):

@@ -23,7 +23,7 @@ def test_the_chunks_of_all_servers_are_the_tensors_back_to_back(servers: int, ro
     received = np.full_like(flat, np.nan)
     tracemalloc.start()
     try:
-        for part in partition_layouts(Layout.of(arrays, "float32"), make_job(server={"partitions": servers})):
+        for part in partition_layouts(Layout.of(arrays, "float32"), make_job(server={"servers": servers})):
             starts = []
             for start, chunk in chunks_of(arrays, part, 4000):
                 assert (chunk.dtype, chunk.size) == (np.float32, min(1000, part.size - start))

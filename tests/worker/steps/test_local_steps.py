@@ -22,7 +22,7 @@ SHARDS, ROUNDS = 3, 6
 
 def make_job(optimizer: dict[str, Any] | None = None, **train: Any) -> Job:
     return jobs.make_job(
-        data={"shards": SHARDS, "batch_size": 100},
+        data={"shards": SHARDS, "batch_size": 100, "batch_of": "shard"},
         train={"steps": ROUNDS, "dtype": "float64", **train},
         optimizer={"learning_rate": 0.3, **(optimizer or {})},
     )

@@ -18,9 +18,6 @@ from paramserver.wire.security.keys import key_beside, new_key, write_key
 from paramserver.wire.tensors.partitions import Place
 from paramserver.worker.options import TRANSPORTS, WorkerOptions
 
-#: Workers alternate between the transports auto and stream.
-MIXED_TRANSPORT = "mixed"
-
 #: Limit for the number of workers, and of servers.
 MAX_PROCESSES = 1024
 
@@ -31,7 +28,7 @@ def check_transport(transport: str) -> None:
     Raises:
         RequestError: if it is unknown.
     """
-    if transport not in (*TRANSPORTS, MIXED_TRANSPORT):
+    if transport not in TRANSPORTS:
         raise RequestError(
             f"transport is {transport!r}, allowed are {', '.join(TRANSPORTS)}{did_you_mean(transport, TRANSPORTS)}"
         )
@@ -71,14 +68,15 @@ class LocalCluster:
             servers have one subdirectory each.
         restarts: maximum number of restarts of each process.
         transport: how workers exchange tensors with the server: `shm` (shared memory), `stream` (TCP), `grpc`, or
-            `auto`, which is shm if possible. With `mixed`, workers alternate between auto and stream.
-        servers: number of server processes, which share the parameters. Jobs need the same `server.partitions`.
-        is_for_one_job: the server refuses a second job, and each worker is only the process for that job.
+            `auto`, which is shm if possible.
+        servers: number of server processes, which share the parameters.
 
     Raises:
         RequestError: if the transport is unknown.
         JobFailed: on entry, if the server does not start. The message includes the end of its log.
     """
+
+    _is_for_one_job = False
 
     def __init__(
         self,
@@ -89,13 +87,11 @@ class LocalCluster:
         restarts: int = MAX_RESTARTS,
         transport: str = "auto",
         servers: int = 1,
-        is_for_one_job: bool = False,
     ) -> None:
         check_may_start("LocalCluster()")
         check_transport(transport)
         self._transport = transport
         self._partitions = servers
-        self._is_for_one_job = is_for_one_job
         self._cleanup = ExitStack()
         self._logs = logs or self._cleanup.enter_context(TemporaryFolder())
         self._worker_count = workers
@@ -134,10 +130,7 @@ class LocalCluster:
 
     def _start_workers(self, servers: str) -> None:
         for number in range(self._worker_count):
-            transport = self._transport
-            if transport == MIXED_TRANSPORT:
-                transport = "auto" if number % 2 == 0 else "stream"
-            self._workers.append(self._start_worker(f"worker-{number}", servers, transport))
+            self._workers.append(self._start_worker(f"worker-{number}", servers, self._transport))
 
     def _start_worker(self, name: str, servers: str, transport: str) -> LocalProcess:
         base = str(Path(self._base).absolute())
@@ -205,3 +198,9 @@ class LocalCluster:
             self._cleanup.callback(key_file.unlink, missing_ok=True)
         is_for_one_job = self._is_for_one_job and partition == 0
         return self._servers.start(name, self.key, "127.0.0.1:0", state, place, peers, is_for_one_job)
+
+
+class OneJobCluster(LocalCluster):
+    """The processes of one run. The server refuses a second job, and each worker is only the process for that job."""
+
+    _is_for_one_job = True

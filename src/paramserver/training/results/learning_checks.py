@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from paramserver.client.connection.status import Status
 from paramserver.client.connection.updates import Point, Validation
 from paramserver.server.engine.stopping import DIVERGED, error_feedback_advice, learning_rate_setting
+from paramserver.tabular.recipes import CLICK_MODELS
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import how_to_set
-from paramserver.wire.job.length import CLICK_MODELS
 from paramserver.wire.job.schema import Job
 
 #: Number of final losses that must all exceed the first to count as a rise. One alone may be due to an unusual batch.

@@ -17,7 +17,7 @@ from paramserver.client.progress.terminal import Progress
 from paramserver.client.progress.view import View
 from paramserver.client.progress.words import platform_text
 from paramserver.dashboard.process import run_dashboard
-from paramserver.launch.local.cluster import LocalCluster
+from paramserver.launch.local.cluster import LocalCluster, OneJobCluster
 from paramserver.launch.local.processes import START_TIMEOUT_S
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
@@ -161,7 +161,7 @@ class TrainingAttempt:
         state = directory.state if self._job.server.durability != "none" else None
         if state is not None:
             self.adopt_state(state)
-            resize(state, self._job.server.partitions, method_loader(self._access))
+            resize(state, self._job.server.servers, method_loader(self._access))
             self._log_continued(max((steps for _, steps in stored_jobs(state)), default=0))
         if state is None or not directory.has_snapshot:
             self._check_restart(f"{directory.path} has no snapshot")
@@ -205,13 +205,13 @@ class TrainingAttempt:
     ) -> Result:
         """Run with local processes, which are restarted if they die."""
         logs = self._directory.logs if self._directory else None
-        servers = self._job.server.partitions
+        servers = self._job.server.servers
         state = self.prepare(workers)
         with self.naming_full_disk(), ExitStack() as stack:
             # Use a temporary state directory, so that the job survives a server restart.
             if self._directory is None and self._job.server.durability != "none":
                 state = stack.enter_context(TemporaryFolder()) / STATE_FOLDER
-            cluster = LocalCluster(workers, logs, self._access.base, state, restarts, transport, servers, True)
+            cluster = OneJobCluster(workers, logs, self._access.base, state, restarts, transport, servers)
             client = stack.enter_context(Client(stack.enter_context(cluster).address, START_TIMEOUT_S, cluster.check))
             client.sends_files = False
             if on_start is not None:

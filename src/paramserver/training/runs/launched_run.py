@@ -20,7 +20,7 @@ from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_
 from paramserver.training.runs.same_job import finished_result, is_finished, open_run
 from paramserver.training.runs.server_attempt import ServerAttempt
 from paramserver.training.settings.arguments import Arguments
-from paramserver.training.settings.defaults import complete
+from paramserver.training.settings.defaults import complete, log_method
 from paramserver.training.train_call import check_model, warn_of_idle_workers
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
@@ -52,6 +52,7 @@ def launch_job(
             invite_ranks(leader, launch, base)
         if result is not None:
             return result
+        log_method(arguments.method_note)
         job = arguments.in_this_process()
         access = arguments.access
         check_model(job, access)
@@ -103,8 +104,8 @@ def _check_launchable(job: Job, launch: Launch) -> None:
         if not launch.world_size:
             raise RequestError("--server-per-machine must know how many ranks to wait for: set WORLD_SIZE")
         check_partitionable(job, "--server-per-machine")
-    elif job.server.partitions > 1:
+    elif job.server.servers > 1:
         raise RequestError(
-            f"server.partitions is {job.server.partitions}, but `paramserver launch` starts one server: remove the "
+            f"servers is {job.server.servers}, but `paramserver launch` starts one server: remove the "
             "key, and add --server-per-machine if you want several"
         )

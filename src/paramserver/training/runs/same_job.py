@@ -1,8 +1,8 @@
 """Decides whether a call of `train` continues the run in its directory.
 
-A call continues the run if it has the same job, or one with more `epochs` or `steps`. The workers and the servers, and
-their numbers, may differ. Nothing is taken from the directory's job. So a run can continue without its original key,
-and somebody else's directory cannot make this process run code.
+A call continues the run if `why_cannot_continue` finds nothing, and its model and data in memory have the same digests.
+Nothing is taken from the directory's job. So a run can continue without its original key, and somebody else's directory
+cannot make this process run code.
 """
 
 from __future__ import annotations
@@ -24,8 +24,10 @@ from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.settings.arguments import Arguments, is_code
 from paramserver.wire.errors import RequestError, StateError
-from paramserver.wire.job.identity import DIGEST_PREFIX, differences, identity_of
-from paramserver.wire.job.schema import LENGTH_KEYS, Job
+from paramserver.wire.job.identity import differences, why_cannot_continue
+from paramserver.wire.job.length import has_more_time
+from paramserver.wire.job.schema import KEYS, Job
+from paramserver.wire.job.setting import LENGTH
 from paramserver.wire.logs import warn_once
 from paramserver.wire.versions import check_folder
 
@@ -64,6 +66,8 @@ def open_run(
                 if directory.has_work:
                     raise RequestError(_mismatch_message(directory, before, differing))
                 directory.start_over()
+            elif directory.has_snapshot and arguments.keep_snapshots():
+                log.warning("the run in %s keeps saving snapshots, because it continues from one", directory.path)
         if directory.is_new:
             directory.identity = _identity(arguments, name)
         try:
@@ -140,9 +144,10 @@ def _find_matching_run(paths: Iterable[Path], job: Job, name: str, **settings: A
 
 def is_finished(path: Path, job: Job) -> bool:
     """Return whether a directory has the result of a job of this length, so that nothing is left to train."""
-    with suppress(OSError, ValueError):
-        train = read_origin(path).identity.job.get("train", {})
-        return all(train.get(key) == getattr(job.train, key) for key in LENGTH_KEYS) and RunDirectory.is_done(path)
+    with suppress(OSError, ValueError, RequestError):
+        saved = Job.from_dict(dict(read_origin(path).identity.job))
+        is_as_long = all(saved.value_of(key) == job.value_of(key) for key in KEYS if key.declared.changes is LENGTH)
+        return is_as_long and not has_more_time(saved, job) and RunDirectory.is_done(path)
     return False
 
 
@@ -158,25 +163,17 @@ def _identity(arguments: Arguments, name: str, before: RunIdentity | None = None
 
 def _differences(before: RunIdentity, now: RunIdentity) -> list[str]:
     """Describe each difference that keeps a call from continuing a run."""
-    jobs = [Job.from_dict(dict(each.job), "the job of the run") for each in (before, now)]
-    old, new = (identity_of(job) | {"the name": repr(each.name)} for job, each in zip(jobs, (before, now), strict=True))
-    old |= {key: DIGEST_PREFIX + digests[0] for key, digests in before.objects.items()}
-    new |= {key: DIGEST_PREFIX + digests[0] for key, digests in now.objects.items()}
+    saved, requested = (Job.from_dict(dict(each.job), "the job of the run") for each in (before, now))
     incomparable = _incomparable_code(before, now)
-    ignored_keys = {
-        "server.partitions",
-        *incomparable,
-        *(key for key in now.objects if now.objects[key][0] in before.objects.get(key, ())),
-    }
-    for key in LENGTH_KEYS:
-        first, second = (getattr(job.train, key) for job in jobs)
-        # Allow a longer run. Also allow a switch between epochs and steps, which the server checks by step count.
-        if None in (first, second) or second > first:
-            ignored_keys.add(f"train.{key}")
-    changes = differences(
-        *({_DISPLAY_NAMES.get(key, key): each[key] for key in each.keys() - ignored_keys} for each in (old, new))
-    )
-    return [*changes, *incomparable.values()]
+    # The jobs have only the names of objects, so these are compared by their digests.
+    objects = before.objects.keys() | now.objects.keys()
+    changed = [
+        f"{_DISPLAY_NAMES.get(key, key)} has changed"
+        for key in sorted(objects - incomparable.keys())
+        if key not in now.objects or now.objects[key][0] not in before.objects.get(key, ())
+    ]
+    other_name = differences({"the name": repr(before.name)}, {"the name": repr(now.name)})
+    return [*changed, *other_name, *why_cannot_continue(saved, requested, objects), *incomparable.values()]
 
 
 def _incomparable_code(before: RunIdentity, now: RunIdentity) -> dict[str, str]:

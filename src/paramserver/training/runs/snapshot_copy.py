@@ -194,7 +194,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
 
     def _copy(self, status: Status) -> Exception | None:
         """Fetch and save a snapshot. Return the error if that fails."""
-        receiver = SnapshotReceiver(self._job.server.partitions, 0, self._state.parent, status.snapshot_bytes)
+        receiver = SnapshotReceiver(len(status.partitions) or 1, 0, self._state.parent, status.snapshot_bytes)
         try:
             self._call = self._client.read_snapshot(status.job_id)
             if self._is_cancelled:

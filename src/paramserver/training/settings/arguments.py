@@ -21,7 +21,6 @@ from paramserver.models.loading.file_versions import with_versions
 from paramserver.tabular.readers.data_profile import DataProfile
 from paramserver.tabular.readers.formats import column_choice
 from paramserver.tabular.readers.memory import open_table, write_table
-from paramserver.tabular.recipes import Sections
 from paramserver.tabular.saved_model import SavedModel, write_theta
 from paramserver.tabular.source import Source
 from paramserver.tabular.warm_start import START_FILE
@@ -35,18 +34,14 @@ from paramserver.training.settings.framework_names import FAMILIAR_NAMES
 from paramserver.training.settings.given_shards import is_list_of_shards, join_shards, keys_for
 from paramserver.training.settings.held_out import hold_out, rows_of
 from paramserver.training.settings.private_calls import check_separate
-from paramserver.wire.errors import DataError, JobError, ModelError, did_you_mean
+from paramserver.wire.errors import DataError, JobError, ModelError
 from paramserver.wire.job.file_names import with_slashes
+from paramserver.wire.job.keywords import KEYWORDS, Sections, add_keywords, to_job_value
 from paramserver.wire.job.methods import METHODS
-from paramserver.wire.job.optimizer_section import ALL_OPTIONS
+from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.schema import LENGTH_KEYS, SECTIONS, Job, named_arrays
+from paramserver.wire.job.setting import MODEL
 
-#: The keys of a job that `train` takes as separate arguments, not as settings.
-_ARGUMENT_KEYS = frozenset({"use", "options", "source", "test", "validation", "name"})
-#: The section of each key that `train` takes as a setting.
-SECTION_OF = {
-    key: name for name, section in SECTIONS.items() for key in section.model_fields if key not in _ARGUMENT_KEYS
-}
 #: The server repeats the job in every status message, so the arrays of `start` in it must be small.
 MAX_START_VALUES = 20_000
 
@@ -140,7 +135,8 @@ class Arguments:
         self._fill_in = partial(fill, model=use, access=self.access, earlier=earlier)
         #: The sections before defaults are filled in.
         self._user_sections = _copy(self._sections)
-        self._fill_in(self._sections, profile=self.profile)
+        #: Says why the model does not train with its default method; empty if it does.
+        self.method_note = self._fill_in(self._sections, profile=self.profile)
         #: `epochs` or `steps` as given; empty if the call has neither.
         self.length = _length_in(self._user_sections)
         #: The length and the profile that the defaults were chosen for.
@@ -155,16 +151,22 @@ class Arguments:
         """Choose defaults, such as the optimizer, for another length and profile. The call keeps its own length."""
         if (length, profile) == self._defaults_for:
             return
-        wanted = _length_in(self._filled_in(self.length, profile))
-        self._sections = self._filled_in(length, profile)
+        wanted = _length_in(self._filled_in(self.length, profile)[0])
+        self._sections, self.method_note = self._filled_in(length, profile)
         _set_length(self._sections, wanted)
         self._defaults_for = (dict(length), profile)
 
-    def _filled_in(self, length: Mapping[str, float], profile: DataProfile) -> Sections:
+    def _filled_in(self, length: Mapping[str, float], profile: DataProfile) -> tuple[Sections, str]:
         sections = _copy(self._user_sections)
         _set_length(sections, length)
-        self._fill_in(sections, profile=profile)
-        return sections
+        return sections, self._fill_in(sections, profile=profile)
+
+    def keep_snapshots(self) -> bool:
+        """Replace `durability="none"` with the default, and return whether the call had it."""
+        has_none = self._section("server").get("durability") == "none"
+        if has_none:
+            del self._sections["server"]["durability"]
+        return has_none
 
     def digests(self) -> dict[str, str]:
         """Return the digest of each object by its key, such as `data.source`.
@@ -337,14 +339,12 @@ class Arguments:
         """Forget the learning rate and the options of the job's optimizer if the caller names another one."""
         name = optimizer.get("name", before) if isinstance(optimizer, Mapping) else optimizer or before
         if name != before:
-            optimizer_keys = {"name", "learning_rate", "final_learning_rate", *ALL_OPTIONS}
+            optimizer_keys = {"name", "learning_rate", "final_learning_rate", *OptimizerSection.options()}
             remaining = {key: value for key, value in self._section("optimizer").items() if key not in optimizer_keys}
             self._sections["optimizer"] = remaining
 
     def _add_setting(self, key: str, value: Any) -> None:
-        if key == "privacy" and value is None:
-            return
-        if key == "label" and not isinstance(value, str | int):
+        if key == "label" and not isinstance(value, str | int | None):
             raise JobError(
                 f"label is of type {type(value).__name__}; the name of a column is expected: give labels as (X, y)"
             )
@@ -356,48 +356,31 @@ class Arguments:
                 f"{len(value)} optimizers are given, but the server has one: give its name, such as optimizer='adamw'; "
                 "for a GAN, write your own loop with ps.connect or paramserver.torch.join"
             )
-        if key == "optimizer" and not isinstance(value, str | Mapping):
+        if key == "optimizer" and not isinstance(value, str | Mapping | None):
             raise JobError(
                 f"optimizer is of type {type(value).__name__}, whose settings cannot be read: give its name and "
                 "settings, such as optimizer='adamw', learning_rate=0.001"
             )
-        if key == "start" and not isinstance(value, str | Path):
+        if key == "start" and not isinstance(value, str | Path | None):
             self._set_start(value)
             return
-        value = _to_job_value(value)
-        if key in Job.model_fields:
-            # The optimizer is usually given by its name.
-            keys = {"name": value} if key == "optimizer" and isinstance(value, str) else value
-            if not isinstance(keys, Mapping):
-                raise JobError(f"{key} is {value!r}; a dict of keys of this section is expected")
-            self._section(key).update(keys)
-            return
-        if key in self._model_options:
-            options = self._section("task").setdefault("options", {})
-            if key in options:
-                raise JobError(f"{key} is given twice, as an argument and in options: leave out one of them")
-            if key in SECTION_OF and ("task", "use") in self._objects:
-                raise JobError(
-                    f"{key} is an option of your model and also a setting of the training: give "
-                    f"options={{{key!r}: {value!r}}} or {SECTION_OF[key]}={{{key!r}: {value!r}}}"
-                )
-            options[key] = value
-            return
-        if key in FAMILIAR_NAMES:
-            raise JobError(f"train() has no argument {key!r}: {FAMILIAR_NAMES[key]}")
-        if key not in SECTION_OF:
-            known = [*self._model_options, *SECTION_OF, "optimizer", "workers", "validation", "test"]
+        if key in self._model_options and key not in SECTIONS:
+            self._add_option(key, to_job_value(value))
+        elif key in FAMILIAR_NAMES and key not in KEYWORDS:
+            raise JobError(f"unknown setting {key!r}: {FAMILIAR_NAMES[key]}")
+        else:
+            add_keywords(self._sections, {key: value}, MODEL, [*self._model_options, "workers", "validation", "test"])
+
+    def _add_option(self, key: str, value: Any) -> None:
+        options = self._section("task").setdefault("options", {})
+        if key in options:
+            raise JobError(f"{key} is given twice, as an argument and in options: leave out one of them")
+        if key in KEYWORDS and ("task", "use") in self._objects:
             raise JobError(
-                f"train() has no argument {key!r}{did_you_mean(key, known) or '.'} Besides its own arguments, it takes "
-                "the options of the model and the keys of a job file, which help(paramserver.train) lists"
+                f"{key} is an option of your model and also a setting of the training: give "
+                f"options={{{key!r}: {value!r}}} or {KEYWORDS[key].section}={{{key!r}: {value!r}}}"
             )
-        kind = SECTIONS[SECTION_OF[key]].model_fields[key].annotation
-        # Convert numeric column names to strings.
-        if kind is str and isinstance(value, int):
-            value = str(value)
-        elif kind == list[str] and isinstance(value, list):
-            value = [*map(str, value)]
-        self._section(SECTION_OF[key])[key] = value
+        options[key] = value
 
     def _set_start(self, start: Any) -> None:
         model = start.model if isinstance(start, Result) else start
@@ -499,12 +482,3 @@ def _name_of(section: str, key: str, value: Any) -> str:
         return key
     named = value if inspect.isclass(value) or inspect.isroutine(value) else type(value)
     return str(getattr(named, "__name__", "model"))
-
-
-def _to_job_value(value: Any) -> Any:
-    """Convert numpy numbers, tuples and paths to the types of a job file."""
-    if isinstance(value, np.generic):
-        return value.item()
-    if isinstance(value, tuple | np.ndarray):
-        return [_to_job_value(item) for item in value]
-    return str(value) if isinstance(value, Path) else value

@@ -10,9 +10,11 @@ the modules for PyTorch and JAX. Servers and workers know only the defaults of t
 from __future__ import annotations
 
 import inspect
+import logging
 import math
-from collections.abc import Collection, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any
 
 from pydantic import ValidationError
@@ -23,25 +25,17 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.tabular import solvers
 from paramserver.tabular.readers.data_profile import DataProfile, read_profile
-from paramserver.tabular.recipes import DENSE_MODELS, Sections
+from paramserver.tabular.recipes import DENSE_MODELS
 from paramserver.tabular.solvers import positive_or_zero
 from paramserver.wire.errors import JobError
-from paramserver.wire.job.optimizer_section import (
-    ADAMW_DECAY,
-    ALL_OPTIONS,
-    DEFAULT_LEARNING_RATES,
-    OPTIMIZER_OPTIONS,
-    OptimizerSection,
-)
+from paramserver.wire.job.keywords import Sections
+from paramserver.wire.job.optimizer_section import OPTIMIZERS, OptimizerSection, fill_in_optimizer, record_of
 from paramserver.wire.job.schema import LENGTH_KEYS, DataSection, Job, TrainSection
 from paramserver.wire.job.section import is_custom
 
-#: The defaults of optax that differ from ours. `paramserver.jax` uses them.
-OPTAX_DEFAULTS: dict[str, dict[str, float]] = {
-    "adamw": {"weight_decay": 1e-4},
-    "adagrad": {"initial_accumulator": 0.1, "epsilon": 1e-7},
-    "rmsprop": {"rho": 0.9},
-}
+log = logging.getLogger(__name__)
+
+_logs_method = ContextVar("logs_method", default=True)
 
 #: Rows per step, summed over all shards.
 BATCH_SIZE: int = DataSection.default_of("batch_size")
@@ -49,12 +43,9 @@ BATCH_SIZE: int = DataSection.default_of("batch_size")
 _MIN_MODULE_ROWS = 32
 #: Minimum average number of rows per shard and step with sites, so that each shard of a small site still gets a row.
 _MIN_SITE_ROWS = 8
-#: With `train.weighted`, the default learning rate is divided by this power of the number of shards. A slow shard's
-#: large updates can diverge at the usual rate. For other optimizers, no suitable rate is known.
-_WEIGHTED_RATE_EXPONENTS = {"sgd": 1.0, "adagrad": 0.5}
 
 
-def complete(job: Job, access: Access) -> Job:
+def complete(job: Job, access: Access, logs_method: bool = False) -> Job:
     """Return the job with the client's defaults for the keys that the user has not set.
 
     A job that was read from JSON, such as that of an earlier run, stays as it is: all of its keys count as set.
@@ -62,6 +53,7 @@ def complete(job: Job, access: Access) -> Job:
     Args:
         job: the job.
         access: the code and the data that the job may use.
+        logs_method: whether to log the note of `fill_in`.
 
     Raises:
         JobError: if the user has set an option that the optimizer of the model does not have.
@@ -69,8 +61,27 @@ def complete(job: Job, access: Access) -> Job:
     if job.data.model_fields_set == {*DataSection.model_fields}:
         return job
     sections = job.model_dump(exclude_unset=True)
-    fill_in(sections, job.task.use, profile_of(sections, access), access)
-    return Job.from_dict(sections).with_all_set()
+    note = fill_in(sections, job.task.use, profile_of(sections, access), access)
+    completed = Job.from_dict(sections).with_all_set()
+    if logs_method:
+        log_method(note)
+    return completed
+
+
+def log_method(note: str) -> None:
+    """Log the note that `fill_in` has returned, if there is one."""
+    if note and _logs_method.get():
+        log.warning("%s", note)
+
+
+@contextmanager
+def without_method_note() -> Iterator[None]:
+    """Log no such note during the block. This is for calls that take steps by definition, such as `partial_fit`."""
+    token = _logs_method.set(False)
+    try:
+        yield
+    finally:
+        _logs_method.reset(token)
 
 
 def profile_of(sections: Sections, access: Access) -> DataProfile:
@@ -78,10 +89,8 @@ def profile_of(sections: Sections, access: Access) -> DataProfile:
     return read_profile(sections["data"], access, needs_rows=sections["task"]["use"] in DENSE_MODELS)
 
 
-def fill_in(
-    sections: Sections, model: Any, profile: DataProfile, access: Access, *, earlier: Job | None = None
-) -> None:
-    """Fill in the keys that the user has not set.
+def fill_in(sections: Sections, model: Any, profile: DataProfile, access: Access, *, earlier: Job | None = None) -> str:
+    """Fill in the keys that the user has not set. Return a note if a setting replaces the model's default method.
 
     Args:
         sections: the settings of the user.
@@ -93,10 +102,11 @@ def fill_in(
     use = model if isinstance(model, str) and model in BUILT_IN else "own"
     data = sections["data"]
     optimizer = sections.setdefault("optimizer", {})
-    data.setdefault("batch_of", "step")
     has_own_length = any(sections.get("train", {}).get(key) is not None for key in (*LENGTH_KEYS, "min_steps"))
     has_own_rate = "learning_rate" in optimizer
-    use = solvers.choose_problem(sections, use, access.base, profile, earlier)
+    data.setdefault("batch_of", DataSection.default_of("batch_of"))
+    use, earlier = solvers.choose_problem(sections, use, access.base, profile, earlier)
+    cause = solvers.choose_method(sections, use, profile, earlier)
     if optimizer.get("name") == "lbfgs":
         # Every round uses all rows, and training ends at the minimum of the loss.
         data.setdefault("batch_size", 0)
@@ -106,14 +116,15 @@ def fill_in(
     # Make the batch large enough to give every shard at least one row.
     step_batch_size = max(BATCH_SIZE, positive_or_zero(data["shards"]))
     data.setdefault("batch_size", step_batch_size if data["batch_of"] == "step" else BATCH_SIZE)
-    solvers.choose_steps(sections, use, profile.rows)
+    solvers.choose_steps(sections, use, profile.rows, is_replaced=bool(cause))
     _choose_optimizer(sections, use, custom)
     _add_averages(optimizer, getattr(custom, "averaged", ()))
     if not has_own_rate:
         _choose_weighting(sections, has_own_length)
+    return solvers.describe_method(sections, use, cause) if cause else ""
 
 
-def fill_in_for_all_modes(sections: Sections, **arguments: Any) -> None:
+def fill_in_for_all_modes(sections: Sections, **arguments: Any) -> str:
     """Like `fill_in`, but choose no method that works only in `sync`, such as L-BFGS, so that modes can be compared."""
     train = sections.setdefault("train", {})
     mode = train.get("mode", "sync")
@@ -121,6 +132,7 @@ def fill_in_for_all_modes(sections: Sections, **arguments: Any) -> None:
     train.setdefault("weighted", False)
     fill_in(sections, **arguments)
     train["mode"] = mode
+    return ""
 
 
 def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
@@ -157,16 +169,9 @@ def _choose_optimizer(sections: Sections, use: str, custom: Any) -> None:
         _check_options(use, optimizer)
     elif is_custom(str(optimizer["name"])) and optimizer.keys() < OptimizerSection.model_fields.keys():
         # Check this here, because a `Job` cannot tell an option that is set to its default from an omitted one.
-        for option in sorted({*optimizer} & ALL_OPTIONS):
+        for option in filter(optimizer.__contains__, OptimizerSection.options()):
             raise JobError(f"{option} = {optimizer[option]} has no meaning for your own optimizer: set it in the class")
-    name = optimizer["name"]
-    if use in BUILT_IN:
-        solvers.choose_rate(sections, use)
-    elif name in DEFAULT_LEARNING_RATES:
-        optimizer.setdefault("learning_rate", DEFAULT_LEARNING_RATES[name])
-    if name == "adamw":
-        # Without weight decay, AdamW would be Adam.
-        optimizer.setdefault("weight_decay", ADAMW_DECAY)
+    fill_in_optimizer(optimizer, "own" if use not in BUILT_IN else "network" if use == "mlp" else "linear")
 
 
 def _choose_weighting(sections: Sections, has_own_length: bool) -> None:
@@ -176,7 +181,7 @@ def _choose_weighting(sections: Sections, has_own_length: bool) -> None:
     """
     train = sections.get("train", {})
     optimizer = sections["optimizer"]
-    exponent = _WEIGHTED_RATE_EXPONENTS.get(str(optimizer["name"]))
+    exponent = record_of(optimizer["name"]).weighted_exponent
     if exponent is None or train.get("mode") != "async":
         return
     if positive_or_zero(sections["data"].get("sites")) > 1 and not has_own_length:
@@ -215,10 +220,10 @@ def _custom_model(model: Any, options: Mapping[str, Any], access: Access) -> Any
 def _check_options(use: str, optimizer: Mapping[str, Any]) -> None:
     """Refuse an option that the default optimizer of a model does not have."""
     name = optimizer["name"]
-    for option in sorted({*optimizer} & ALL_OPTIONS):
-        has_meaning = option in OPTIMIZER_OPTIONS[name] or optimizer[option] == OptimizerSection.default_of(option)
+    for option in filter(optimizer.__contains__, OptimizerSection.options()):
+        has_meaning = option in OPTIMIZERS[name].options or optimizer[option] == OptimizerSection.default_of(option)
         if not has_meaning:
-            alternatives = ", ".join(each for each, options in OPTIMIZER_OPTIONS.items() if option in options)
+            alternatives = ", ".join(each for each, record in OPTIMIZERS.items() if option in record.options)
             raise JobError(
                 f"{option} = {optimizer[option]} has no meaning for {name}, the default optimizer of {use}: name one "
                 f"that has it ({alternatives})"

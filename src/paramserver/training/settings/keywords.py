@@ -21,13 +21,13 @@ class Settings(TypedDict, total=False):
     - Section `data`: validate_every, label, shards, shard_weights, contiguous_shards, sites, batch_size, batch_of,
       standardize, standardize_label, hash, features, ignore, categories, max_categories, weight, class_weight, missing.
     - Section `train`: mode, backup_workers, staleness, max_delay, staleness_scaling, weighted, reduce, aggregate,
-      refuse_norm, local_steps, local_update, local_learning_rate, epochs, steps, updates, min_steps, seed, dtype.
+      refuse_norm, local_steps, local_update, local_learning_rate, epochs, steps, min_steps, seed, dtype.
     - Section `optimizer`: learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
       initial_accumulator, l1, l2, beta, curvature, clip_norm, schedule, warmup_steps, decay_steps, decay_rate,
       final_learning_rate, groups.
     - Section `stop`: target_loss, tolerance, max_seconds, early_stopping, watch.
-    - Section `server`: partitions, durability, snapshot_every_s, lease_s, stuck_s, absent_s, balance, max_bad_pushes,
-      table_max_rows, table_max_age.
+    - Section `server`: durability, snapshot_every_s, lease_s, stuck_s, absent_s, balance, table_max_rows,
+      table_max_age.
     - Section `wire`: push, pull, error_feedback, exact_every.
     - Options of built-in models: l2, alpha, loss, hidden, activation, output, rank, scale.
     - PyTorch modules: loss, metrics, device, amp.
@@ -67,7 +67,6 @@ class Settings(TypedDict, total=False):
     local_learning_rate: float | None
     epochs: float | None
     steps: int | None
-    updates: int | None
     min_steps: int
     seed: int
     dtype: Literal["float32", "float64"]
@@ -96,14 +95,12 @@ class Settings(TypedDict, total=False):
     max_seconds: float
     early_stopping: int
     watch: str
-    partitions: int
     durability: Literal["none", "snapshot", "log"]
     snapshot_every_s: float | None
     lease_s: float
     stuck_s: float
     absent_s: float
     balance: Literal["speed", "processes"]
-    max_bad_pushes: int
     table_max_rows: int
     table_max_age: int
     push: Literal["full", "bf16", "int8", "int4"] | str | Compressor | type[Compressor]

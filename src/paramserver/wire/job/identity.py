@@ -1,4 +1,4 @@
-"""The answer to "is this the same run?", for job files and scripts, on the client and on the server.
+"""The answer to "is this the same run?", for all kinds of job, on the client and on the server.
 
 An identity maps names to values as text. It can be stored, sent and compared without the objects that it describes.
 """
@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.keywords import keyword_of
+from paramserver.wire.job.schema import KEYS, MAX_STEPS, Job, Key
+from paramserver.wire.job.setting import LENGTH, OPERATION, RESULT
 
 #: Marks a value as a digest. Error messages do not print digests.
 DIGEST_PREFIX = "sha256:"
@@ -29,8 +31,41 @@ WRITTEN = "written"
 MISSING_VALUE = "none"
 
 
+def why_cannot_continue(saved: Job, requested: Job, ignored: Collection[str] = ()) -> list[str]:
+    """Return a phrase for each difference that keeps `requested` from continuing `saved`; none if it can.
+
+    It can if it has the same files, has the same value for each key that changes the result in its mode, and is not
+    shorter. Epochs and steps cannot be compared without the number of rows, so the server checks a switch between them.
+
+    Args:
+        ignored: entries of the identity that the caller compares in another way, such as "data.source".
+    """
+    keys = [key for key in KEYS if _decides(key, saved, requested)]
+    before, now = (
+        {name: value for name, value in _identity(job, keys).items() if name not in ignored}
+        for job in (saved, requested)
+    )
+    return differences(before, now)
+
+
+def _decides(key: Key, saved: Job, requested: Job) -> bool:
+    """Return whether another value of a key would make `requested` another job."""
+    if key.declared.changes is not LENGTH:
+        return key.declared.changes is RESULT and saved.has_effect(key) and requested.has_effect(key)
+    if (saved.train.updates is None) != (requested.train.updates is None):
+        # Updates count the pushes of all ranks together, so a job cannot switch between them and steps.
+        return True
+    old, new = saved.value_of(key), requested.value_of(key)
+    return None not in (old, new) and new < old
+
+
 def identity_of(job: Job) -> dict[str, str]:
-    """Return the identity of a job: its settings, named as in `task.options.hidden`, and the versions of its files.
+    """Return the identity of a job: the keys that change its result or its length, and the versions of its files."""
+    return _identity(job, [key for key in KEYS if key.declared.changes is not OPERATION])
+
+
+def _identity(job: Job, keys: Sequence[Key]) -> dict[str, str]:
+    """Return the versions of a job's files, and these keys, named as its user gives them.
 
     A script has only its file or module, its arguments and its files. Arguments may hold secrets, so they are a digest.
     """
@@ -38,9 +73,28 @@ def identity_of(job: Job) -> dict[str, str]:
     if job.script is not None:
         script = f"-m {job.script.module}" if job.script.module else job.task.use
         return {"the script": script, "the command line": _digest(job.script.arguments), **files}
-    settings = dict(_flatten("", job.model_dump(mode="json", include=_SETTINGS, exclude={"task": {"start"}})))
-    start = job.task.start
-    return settings | {"task.start": _text(start) if isinstance(start, str) else _digest(start)} | files
+    if job.program is not None:
+        return _arguments_of(job, keys)
+    sections = job.model_dump(mode="json")
+    values = {str(key): (sections[key.section] or {}).get(key.name) for key in keys}
+    digests = {"task.start": _digest(values.pop("task.start"))} if isinstance(job.task.start, dict) else {}
+    return dict(_flatten("", values)) | digests | files
+
+
+def _arguments_of(job: Job, keys: Sequence[Key]) -> dict[str, str]:
+    """Return the identity of a program, by the arguments of `connect`."""
+    assert job.program is not None
+    sections = job.model_dump()
+    arguments = {keyword_of(key): repr(sections[key.section][key.name]) for key in keys if key.section != "privacy"}
+    if arguments.get("steps") == str(MAX_STEPS):
+        arguments["steps"] = "unlimited"
+    arguments["workers"] = arguments.pop("shards")
+    arguments["rank"] = "a number" if job.program.has_ranks else "None"
+    for name, shape in job.program.tensors.items():
+        arguments[f"the shape of {name!r} in init"] = str(tuple(shape))
+    for name, table in job.program.tables.items():
+        arguments[f"table {name!r}"] = f"Table({table.dim}, {table.scale})"
+    return arguments
 
 
 def differences(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
@@ -59,9 +113,6 @@ def differences(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
         is_digest = old.startswith(DIGEST_PREFIX) or new.startswith(DIGEST_PREFIX)
         phrases.append(name.removeprefix(FILE_PREFIX) + (" has changed" if is_digest else f" is {new}, not {old}"))
     return phrases
-
-
-_SETTINGS = {"task", "data", "train", "optimizer", "stop", "server", "wire", "privacy", "program"}
 
 
 def _flatten(prefix: str, table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

@@ -16,17 +16,6 @@ MAX_DEFAULT_EPOCHS = 100
 #: Step limit for an optimizer that stops by itself, if neither `train.epochs` nor `train.steps` is set.
 MAX_LINE_SEARCH_STEPS = 1000
 
-#: The built-in models for click data. By default, they learn example by example.
-CLICK_MODELS = frozenset({"sparse_logistic_regression", "factorization_machine"})
-#: By default, they take as many epochs as fit into this number of examples, from 1 to `DEFAULT_EPOCHS`.
-CLICK_EXAMPLES = 200_000
-#: Their target number of rows between two exchanges, over all shards. No shard should learn alone for long.
-ROWS_PER_EXCHANGE = 2048
-#: The bounds on these exchanges per epoch, if it has that many batches. A small `local_steps` gives more.
-MIN_EXCHANGES, MAX_EXCHANGES = 8, 32
-#: The default epochs of a matrix factorization that learns example by example.
-FACTORIZATION_EPOCHS = 20
-
 
 class StepSchedule:
     """Divides a shard's batches into steps. Servers and workers derive the same schedule from the job and its rows.
@@ -48,7 +37,7 @@ class StepSchedule:
         self.batches_per_epoch = per_epoch
         #: The mean over the steps that are not shortened.
         self.batches_per_step = Fraction(train.local_steps)
-        if _learns_online(job) or (train.steps is None and train.local_steps <= per_epoch):
+        if job.online is not None or (train.steps is None and train.local_steps <= per_epoch):
             steps = max(math.ceil(per_epoch / train.local_steps), min(per_epoch, _min_exchanges(job, rows)))
             self.batches_per_step = Fraction(per_epoch, steps)
         self._total_batches = None if train.epochs is None else math.ceil(train.epochs * per_epoch)
@@ -126,25 +115,24 @@ def total_epochs(job: Job, rows: Sequence[int]) -> float:
     return schedule_of(job, rows).epochs_after(total_steps(job, rows))
 
 
-def _learns_online(job: Job) -> bool:
-    return job.task.use in (*CLICK_MODELS, "matrix_factorization") and job.train.uses_local_steps
+def has_more_time(saved: Job, job: Job) -> bool:
+    """Return whether `job` raises or removes the time limit of `saved`."""
+    return 0 < saved.stop.max_seconds < (job.stop.max_seconds or math.inf)
 
 
 def _min_exchanges(job: Job, rows: int) -> int:
     """Return the number of steps that an epoch should have at least."""
-    if job.task.use not in CLICK_MODELS:
+    if (online := job.online) is None:
         return 1
-    return min(MAX_EXCHANGES, max(MIN_EXCHANGES, rows // ROWS_PER_EXCHANGE))
+    return min(online.max_exchanges, max(online.min_exchanges, rows // online.rows_per_exchange))
 
 
 def _default_batches(job: Job, rows: int, per_epoch: int) -> int:
     """Return the number of batches of a job that sets neither `train.epochs` nor `train.steps`."""
-    if _learns_online(job) and job.train.min_steps == DEFAULT_STEPS:
-        if job.task.use not in CLICK_MODELS:
-            return FACTORIZATION_EPOCHS * per_epoch
-        if job.stop.early_stopping:
-            return DEFAULT_EPOCHS * per_epoch
-        return min(DEFAULT_EPOCHS, max(1, CLICK_EXAMPLES // rows)) * per_epoch
     # Enforce a minimum: on a small dataset, the default epochs give too few steps to learn anything.
     minimum = min(job.train.min_steps, max(DEFAULT_STEPS, MAX_DEFAULT_EPOCHS * per_epoch))
-    return max(DEFAULT_EPOCHS * per_epoch, minimum)
+    if (online := job.online) is None:
+        return max(DEFAULT_EPOCHS * per_epoch, minimum)
+    epochs = min(online.epochs, max(1, online.max_examples // rows)) if online.max_examples else online.epochs
+    # Such a model takes a step for every example, so it needs no minimum unless the user sets one.
+    return max(epochs * per_epoch, 0 if job.train.min_steps == DEFAULT_STEPS else minimum)

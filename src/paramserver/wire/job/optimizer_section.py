@@ -1,36 +1,123 @@
-"""The optimizer of a job: its options, schedule and groups of tensors."""
+"""The optimizer of a job: its options, schedule and groups of tensors.
+
+A new optimizer needs a record in `OPTIMIZERS`, a field for each new option, and its update rule in
+`server.partition.optimizers.elementwise`.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from fnmatch import translate
-from typing import Annotated, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Self
 
 from pydantic import Field, model_validator
 
 from paramserver.wire.errors import JobError
-from paramserver.wire.job.section import OR_CUSTOM, Section, is_custom
+from paramserver.wire.job.section import OR_CUSTOM, Section
+from paramserver.wire.job.setting import (
+    ALL_METHODS,
+    EVERY_WORKER,
+    JOB,
+    LBFGS,
+    ONLINE,
+    PRIVATE,
+    PROGRAM,
+    RESULT,
+    SERVER,
+    WORKER,
+    SettingsSection,
+    declarations,
+    setting,
+)
 from paramserver.wire.limits import MAX_PATTERN_CHARS, MAX_PATTERN_COST
 
-#: The options of each optimizer besides the learning rate, its schedule and clipping.
-OPTIMIZER_OPTIONS: dict[str, tuple[str, ...]] = {
-    "sgd": ("momentum", "nesterov", "weight_decay"),
-    "adam": ("beta1", "beta2", "epsilon", "weight_decay"),
-    "adamw": ("beta1", "beta2", "epsilon", "weight_decay"),
-    "adagrad": ("epsilon", "initial_accumulator", "weight_decay"),
-    "rmsprop": ("rho", "epsilon", "momentum", "weight_decay"),
-    "ftrl": ("l1", "l2", "beta"),
-    "lbfgs": ("curvature",),
+
+class Rates(NamedTuple):
+    """The default learning rates of an optimizer. Those of built-in models assume standardised data."""
+
+    #: For the user's own model or program.
+    own: float
+    #: For the built-in linear and sparse models.
+    linear: float
+    #: For `mlp`.
+    network: float
+
+
+class OptimizerRecord(NamedTuple):
+    """The options and the defaults of a built-in optimizer."""
+
+    #: Its options with their defaults. Each is a field of `OptimizerSection`.
+    options: Mapping[str, float | bool]
+    #: None if it has no learning rate.
+    rates: Rates | None
+    #: Other defaults of options for the built-in linear and sparse models.
+    linear_options: Mapping[str, float] = {}
+    #: Other defaults of options in optax, which `paramserver.jax` follows.
+    optax_options: Mapping[str, float] = {}
+    #: With `train.weighted`, the default rate is divided by this power of the number of shards, because a slow shard's
+    #: large updates can diverge at the usual rate. None if no suitable rate is known.
+    weighted_exponent: float | None = None
+    #: Whether its state holds terms of all steps at one learning rate, which therefore cannot change.
+    has_fixed_rate: bool = False
+
+
+#: The built-in optimizers. The defaults of their options are those of PyTorch, except for Adagrad's epsilon.
+OPTIMIZERS = {
+    "sgd": OptimizerRecord(
+        {"momentum": 0.0, "nesterov": False, "weight_decay": 0.0}, Rates(0.1, 0.1, 0.1), weighted_exponent=1.0
+    ),
+    "adam": OptimizerRecord(
+        {"beta1": 0.9, "beta2": 0.999, "epsilon": 1e-8, "weight_decay": 0.0}, Rates(0.001, 0.01, 0.003)
+    ),
+    "adamw": OptimizerRecord(
+        {"beta1": 0.9, "beta2": 0.999, "epsilon": 1e-8, "weight_decay": 0.01},
+        Rates(0.001, 0.01, 0.003),
+        optax_options={"weight_decay": 1e-4},
+    ),
+    "adagrad": OptimizerRecord(
+        {"epsilon": 1e-8, "initial_accumulator": 0.0, "weight_decay": 0.0},
+        Rates(0.01, 0.5, 0.03),
+        # Without an initial accumulator, the first steps would be too large at the rate of a linear model.
+        linear_options={"initial_accumulator": 1.0},
+        optax_options={"initial_accumulator": 0.1, "epsilon": 1e-7},
+        weighted_exponent=0.5,
+    ),
+    "rmsprop": OptimizerRecord(
+        {"rho": 0.99, "epsilon": 1e-8, "momentum": 0.0, "weight_decay": 0.0},
+        Rates(0.001, 0.01, 0.003),
+        optax_options={"rho": 0.9},
+    ),
+    "ftrl": OptimizerRecord({"l1": 0.0, "l2": 0.0, "beta": 1.0}, Rates(0.1, 0.1, 0.1), has_fixed_rate=True),
+    "lbfgs": OptimizerRecord({"curvature": False}, None),
 }
-#: The options that only some optimizers have.
-ALL_OPTIONS = frozenset(option for options in OPTIMIZER_OPTIONS.values() for option in options)
+#: A user's class has its options in its code.
+_CUSTOM_OPTIMIZER = OptimizerRecord({}, None)
 
-#: The learning rate of each optimizer for the user's own model or program.
-DEFAULT_LEARNING_RATES = {"sgd": 0.1, "adam": 0.001, "adamw": 0.001, "adagrad": 0.01, "rmsprop": 0.001, "ftrl": 0.1}
+if TYPE_CHECKING:
+    OptimizerName = str
+else:
+    OptimizerName = Literal[*OPTIMIZERS]
 
-#: The weight decay of AdamW, as in PyTorch.
-ADAMW_DECAY = 0.01
+
+def record_of(name: Any) -> OptimizerRecord:
+    """Return the record of an optimizer. Any other value than a built-in name has no options and no defaults."""
+    return OPTIMIZERS.get(str(name), _CUSTOM_OPTIMIZER)
+
+
+def fill_in_optimizer(keys: dict[str, Any], model: Literal["own", "linear", "network"] = "own") -> None:
+    """Fill in the learning rate and the options that the keys of a section `optimizer` lack."""
+    record = record_of(keys.get("name", OptimizerSection.default_of("name")))
+    if record.rates is not None:
+        keys.setdefault("learning_rate", getattr(record.rates, model))
+    defaults = {**record.options, **record.linear_options} if model == "linear" else record.options
+    for option, default in defaults.items():
+        keys.setdefault(option, default)
+
+
+def _option(default: float | bool, **bounds: Any) -> Any:
+    """Return the field of an option. Optimizers whose records do not list the option allow only `default`."""
+    return setting(default, RESULT, JOB | PROGRAM | PRIVATE, SERVER, is_option=True, **bounds)
 
 
 class TensorGroup(Section):
@@ -52,59 +139,59 @@ class TensorGroup(Section):
         return self
 
 
-class OptimizerSection(Section):
+class OptimizerSection(SettingsSection):
     """The optimizer on the server, its learning-rate schedule and gradient clipping.
 
     Options that the optimizer does not have must keep their defaults.
     """
 
     #: The update rule. For your own class, see docs/extending.md#optimizer.
-    name: Annotated[Literal["sgd", "adam", "adamw", "adagrad", "rmsprop", "ftrl", "lbfgs"], *OR_CUSTOM] = "sgd"
+    name: Annotated[OptimizerName, *OR_CUSTOM] = setting("sgd", RESULT, JOB | PROGRAM | ALL_METHODS, EVERY_WORKER)
     #: η; with `ftrl`, its α.
-    learning_rate: float = Field(default=0.1, gt=0)
+    learning_rate: float = setting(0.1, RESULT, JOB | PROGRAM | PRIVATE | ONLINE, SERVER, can_set=True, gt=0)
     #: The share of the last velocity that is kept.
-    momentum: float = Field(default=0.0, ge=0, lt=1)
+    momentum: float = _option(0.0, ge=0, lt=1)
     #: Look ahead along the velocity; needs `momentum`.
-    nesterov: bool = False
-    #: Added to the gradient as decay · θ. `adamw` applies it separately, and has the default 0.01.
-    weight_decay: float = Field(default=0.0, ge=0)
-    #: `adam`, `adamw`: decay of the mean gradient.
-    beta1: float = Field(default=0.9, ge=0, lt=1)
-    #: `adam`, `adamw`: decay of the mean squared gradient.
-    beta2: float = Field(default=0.999, ge=0, lt=1)
+    nesterov: bool = _option(False)
+    #: Added to the gradient as decay · θ. `adamw` applies it separately.
+    weight_decay: float = _option(0.0, ge=0)
+    #: Decay of the mean gradient.
+    beta1: float = _option(0.9, ge=0, lt=1)
+    #: Decay of the mean squared gradient.
+    beta2: float = _option(0.999, ge=0, lt=1)
     #: Avoids division by zero, so it must be above zero in float32 too.
-    epsilon: float = Field(default=1e-8, ge=1e-30)
-    #: `rmsprop`: decay of the mean squared gradient.
-    rho: float = Field(default=0.99, ge=0, lt=1)
-    #: `adagrad`: the accumulated squared gradient before the first update.
-    initial_accumulator: float = Field(default=0.0, ge=0)
-    #: `ftrl`: weight of |θ|.
-    l1: float = Field(default=0.0, ge=0)
-    #: `ftrl`: weight of θ²/2.
-    l2: float = Field(default=0.0, ge=0)
-    #: `ftrl`: reduces the first learning rates.
-    beta: float = Field(default=1.0, ge=1e-30)
-    #: `lbfgs`: first ask the model for the curvature of its loss. See docs/job-file.md#lbfgs.
-    curvature: bool = False
+    epsilon: float = _option(1e-8, ge=1e-30)
+    #: Decay of the mean squared gradient.
+    rho: float = _option(0.99, ge=0, lt=1)
+    #: The accumulated squared gradient before the first update.
+    initial_accumulator: float = _option(0.0, ge=0)
+    #: Weight of |θ|.
+    l1: float = _option(0.0, ge=0)
+    #: Weight of θ²/2.
+    l2: float = _option(0.0, ge=0)
+    #: Reduces the first learning rates.
+    beta: float = _option(1.0, ge=1e-30)
+    #: First ask the model for the curvature of its loss. See docs/job-file.md#lbfgs.
+    curvature: bool = setting(False, RESULT, JOB | LBFGS, WORKER, is_option=True)
     #: Maximum norm of the whole gradient, which is scaled down to it; 0: no limit. Averaged tensors are left out.
-    clip_norm: float = Field(default=0.0, ge=0)
+    clip_norm: float = setting(0.0, RESULT, JOB | PROGRAM | PRIVATE, SERVER, ge=0)
     #: How the learning rate falls.
-    schedule: Literal["constant", "step", "cosine"] = "constant"
+    schedule: Literal["constant", "step", "cosine"] = setting("constant", RESULT, JOB | PROGRAM | PRIVATE, SERVER)
     #: Steps over which the learning rate first rises.
-    warmup_steps: int = Field(default=0, ge=0)
+    warmup_steps: int = setting(0, RESULT, JOB | PROGRAM | PRIVATE, SERVER, ge=0)
     #: `step`: steps between two decays.
-    decay_steps: int = Field(default=0, ge=0)
+    decay_steps: int = setting(0, RESULT, JOB | PROGRAM | ALL_METHODS, SERVER, ge=0)
     #: `step`: factor of a decay.
-    decay_rate: float = Field(default=0.1, gt=0, le=1)
+    decay_rate: float = setting(0.1, RESULT, JOB | PROGRAM | ALL_METHODS, SERVER, gt=0, le=1)
     #: `cosine`: the learning rate that is reached after the last step.
-    final_learning_rate: float = Field(default=0.0, ge=0)
+    final_learning_rate: float = setting(0.0, RESULT, JOB | PROGRAM | ALL_METHODS, SERVER, ge=0)
     #: Other settings for some tensors. See docs/job-file.md#groups-of-tensors.
-    groups: list[TensorGroup] = Field(default_factory=list, fail_fast=True)
+    groups: list[TensorGroup] = setting([], RESULT, JOB | PROGRAM | PRIVATE, SERVER, fail_fast=True)
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
-        supported = OPTIMIZER_OPTIONS.get(self.name, ())
-        for option in sorted(ALL_OPTIONS):
+        supported = self.record.options
+        for option in self.options():
             value = getattr(self, option)
             if option not in supported and value != self.default_of(option):
                 listed = ", ".join(supported) or "no options"
@@ -118,21 +205,31 @@ class OptimizerSection(Section):
                 f"final_learning_rate = {self.final_learning_rate} is above"
                 f" learning_rate = {self.learning_rate}: the learning rate can only decrease"
             )
-        if self.name == "ftrl" and (self.schedule != "constant" or self.warmup_steps):
+        if self.record.has_fixed_rate and (self.schedule != "constant" or self.warmup_steps):
             raise ValueError(
                 f"schedule = {self.schedule!r} with warmup_steps = {self.warmup_steps} has no meaning for"
-                " ftrl: its state holds terms of all steps at one learning rate; use 'constant' and 0"
+                f" {self.name}: its state holds terms of all steps at one learning rate; use 'constant' and 0"
             )
         for key in ("learning_rate", "schedule", "warmup_steps", "clip_norm"):
             value = getattr(self, key)
             if self.uses_line_search and value != self.default_of(key):
                 raise ValueError(f"{key} = {value} has no meaning for {self.name}, which finds the length of its steps")
-        if self.groups and (self.name in ("ftrl", "lbfgs") or is_custom(self.name)):
+        if self.groups and (self.record.has_fixed_rate or self.record.rates is None):
             # The client adds the group for these statistics.
             averages = any(group.average for group in self.groups)
             example = ", such as that for the running statistics of a batch normalisation," if averages else ""
             raise ValueError(f"groups{example} cannot be combined with {self.name}: use 'sgd' or 'adamw'")
         return self
+
+    @classmethod
+    def options(cls) -> list[str]:
+        """Return the keys that only some optimizers have, sorted."""
+        return sorted(key for key, declared in declarations(cls).items() if declared.is_option)
+
+    @property
+    def record(self) -> OptimizerRecord:
+        """The options and the defaults of this optimizer."""
+        return record_of(self.name)
 
     def groups_of(self, tensors: Collection[str]) -> dict[str, TensorGroup | None]:
         """Return the group of each tensor, which is the first that matches; None if none does.

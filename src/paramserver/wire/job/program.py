@@ -5,30 +5,21 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from paramserver.wire.errors import JobError, TensorError, did_you_mean
-from paramserver.wire.job.identity import differences
+from paramserver.wire.errors import JobError, TensorError
+from paramserver.wire.job.keywords import KEYWORDS, Sections, add_keywords
 from paramserver.wire.job.length import counts_updates
-from paramserver.wire.job.optimizer_section import ADAMW_DECAY, DEFAULT_LEARNING_RATES
-from paramserver.wire.job.program_section import FIXED_SETTINGS, why_refused
+from paramserver.wire.job.optimizer_section import fill_in_optimizer
+from paramserver.wire.job.program_section import FIXED_SETTINGS
 from paramserver.wire.job.schema import MAX_STEPS, SECTIONS, Job
+from paramserver.wire.job.setting import PROGRAM
 from paramserver.wire.tensors.embeddings import Table, check_job, check_tables
 from paramserver.wire.tensors.layout import Layout
 
-
-def _keywords() -> dict[str, tuple[str, str]]:
-    places = {key: (name, key) for name, section in SECTIONS.items() for key in section.model_fields}
-    places["optimizer"] = places.pop("name")
-    places["privacy"] = ("privacy", "")
-    return places
-
-
-#: The section and the key of each keyword, including those that a program cannot use.
-_JOB_KEYS = _keywords()
-_ALLOWED_KEYWORDS = [keyword for keyword, place in _JOB_KEYS.items() if not why_refused(*place)]
-
-#: What other libraries call our keywords.
-_SYNONYMS = {"lr": "learning_rate", "world_size": "workers", "shards": "workers", "compression": "push"}
-_SYNONYMS |= {"pushes": "updates"}
+#: Keys that follow from other arguments of a program, and the advice for a user who sets them.
+_DERIVED_KEYS = {
+    ("data", "shards"): "use workers, the number of ranks",
+    ("server", "servers"): "leave it out, because the servers know their number",
+}
 
 
 def program_job(
@@ -37,6 +28,7 @@ def program_job(
     workers: int,
     has_ranks: bool,
     settings: Mapping[str, Any],
+    servers: int = 1,
 ) -> Job:
     """Return the job of a program.
 
@@ -44,19 +36,22 @@ def program_job(
         shapes: of the dense tensors, by name.
         settings: keys of the job without their sections, such as `learning_rate`. Without `steps` and `updates`, there
             is no limit.
+        servers: the number of servers whose addresses the workers have.
 
     Raises:
         RequestError: if a setting is unknown, invalid or needs a model, or a name or shape is not allowed.
     """
-    sections: dict[str, Any] = {name: dict(FIXED_SETTINGS.get(name, {})) for name in SECTIONS}
+    sections: Sections = {name: dict(FIXED_SETTINGS.get(name, {})) for name in SECTIONS}
+    add_keywords(sections, settings, PROGRAM, others=["workers"])
+    for (section, key), advice in _DERIVED_KEYS.items():
+        if key in sections[section]:
+            raise JobError(f"{key} is not a setting of a program: {advice}")
     sections["data"]["shards"] = workers
-    sections["server"]["absent_s"] = 0.0
-    for keyword, value in settings.items():
-        section, key = _resolve_keyword(keyword)
-        sections[section][key] = value
+    sections["server"]["servers"] = servers
+    sections["server"].setdefault("absent_s", 0.0)
     if sections["train"].get("steps") is None and sections["train"].get("updates") is None:
         sections["train"]["steps"] = MAX_STEPS
-    _add_optimizer_defaults(sections["optimizer"])
+    fill_in_optimizer(sections["optimizer"])
     sections["program"] = {
         "tensors": {name: list(shape) for name, shape in shapes.items()},
         "tables": {name: {"dim": table.dim, "scale": table.scale} for name, table in tables.items()},
@@ -65,25 +60,6 @@ def program_job(
     job = Job.from_dict(sections, origin="settings").with_all_set()
     check_parameters(job)
     return job
-
-
-def _resolve_keyword(keyword: str) -> tuple[str, str]:
-    if keyword in _SYNONYMS:
-        raise JobError(f"unknown setting {keyword!r}, did you mean {_SYNONYMS[keyword]!r}?")
-    if keyword not in _JOB_KEYS:
-        hint = did_you_mean(keyword, _ALLOWED_KEYWORDS) or "."
-        raise JobError(f"unknown setting {keyword!r:.80}{hint} See docs/pull-push.md#settings")
-    if reason := why_refused(*_JOB_KEYS[keyword]):
-        raise JobError(f"{keyword} {reason}")
-    return _JOB_KEYS[keyword]
-
-
-def _add_optimizer_defaults(optimizer: dict[str, Any]) -> None:
-    name = str(optimizer.get("name"))
-    if name in DEFAULT_LEARNING_RATES:
-        optimizer.setdefault("learning_rate", DEFAULT_LEARNING_RATES[name])
-    if name == "adamw":
-        optimizer.setdefault("weight_decay", ADAMW_DECAY)
 
 
 def check_parameters(job: Job) -> None:
@@ -119,27 +95,11 @@ def tables_of(job: Job) -> dict[str, Table]:
 def settings_of(job: Job) -> dict[str, Any]:
     """Return the settings with which `program_job` makes this job."""
     sections = job.model_dump()
-    places = {keyword: _JOB_KEYS[keyword] for keyword in _ALLOWED_KEYWORDS}
-    return {keyword: sections[section][key] for keyword, (section, key) in places.items()}
-
-
-def differing_arguments(saved: Job, job: Job) -> list[str]:
-    """Return a phrase for each argument in which two programs differ, such as "learning_rate is 0.2, not 0.1"."""
-    return differences(_arguments_of(saved), _arguments_of(job))
-
-
-def _arguments_of(job: Job) -> dict[str, str]:
-    assert job.program is not None
-    arguments = {keyword: repr(value) for keyword, value in settings_of(job).items()}
-    if job.train.steps == MAX_STEPS:
-        arguments["steps"] = "unlimited"
-    arguments["workers"] = str(job.data.shards)
-    arguments["rank"] = "a number" if job.program.has_ranks else "None"
-    for name, shape in job.program.tensors.items():
-        arguments[f"the shape of {name!r} in init"] = str(tuple(shape))
-    for name, table in job.program.tables.items():
-        arguments[f"table {name!r}"] = f"Table({table.dim}, {table.scale})"
-    return arguments
+    return {
+        keyword: sections[key.section][key.name]
+        for keyword, key in KEYWORDS.items()
+        if PROGRAM in key.declared.kinds and (key.section, key.name) not in _DERIVED_KEYS
+    }
 
 
 def ranks_may_leave(job: Job) -> bool:

@@ -1,8 +1,8 @@
 """The job: what to train, on which data, under which policy, until when.
 
-These classes are the only definition of a job's keys: their types, defaults, bounds and, in the `#:` comments, their
-descriptions. After a change, `python -m docs.generate` updates docs/job-file.md and the keywords of `train`.
-Defaults that depend on the model or the data are filled in by `training.settings.defaults`.
+These classes are the only definition of a job's keys: their types, defaults, bounds, declarations (see `setting`) and,
+in the `#:` comments, their descriptions. After a change, `python -m docs.generate` updates docs/job-file.md and the
+keywords of `train`. Defaults that depend on the model or the data are filled in by `training.settings.defaults`.
 
 A job names the code of its model, and never contains it.
 """
@@ -17,10 +17,9 @@ import tomllib
 from collections.abc import Mapping
 from importlib.metadata import version
 from numbers import Real
-from operator import attrgetter
 from os.path import normpath
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,19 +27,44 @@ from pydantic import Field, PrivateAttr, ValidationError, field_validator, model
 from pydantic_core import PydanticSerializationError, to_json
 
 from paramserver.system.mapped_files import is_mapped, row_blocks
-from paramserver.wire.errors import JobError
+from paramserver.wire.errors import JobError, did_you_mean
 from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.optimizer_section import OptimizerSection
-from paramserver.wire.job.privacy import REQUIRED_SETTINGS, SCORES_PRIVATE_ROWS, PrivacySection
-from paramserver.wire.job.program_section import FIXED_SETTINGS, ProgramSection, why_refused
+from paramserver.wire.job.privacy import SCORES_PRIVATE_ROWS, PrivacySection
+from paramserver.wire.job.program_section import FIXED_SETTINGS, ProgramSection
 from paramserver.wire.job.schema_errors import explain_faults
 from paramserver.wire.job.section import OR_CUSTOM, FileName, FileOrShare, Section, is_custom
+from paramserver.wire.job.setting import (
+    ALL_METHODS,
+    EVERY_WORKER,
+    JOB,
+    LBFGS,
+    LENGTH,
+    MODEL,
+    ONLINE,
+    OPERATION,
+    OUTSIDE_SYNC,
+    PRIVATE,
+    PROGRAM,
+    RESULT,
+    SCRIPT,
+    SERVER,
+    WORKER,
+    Declaration,
+    Kind,
+    SettingsSection,
+    declarations,
+    setting,
+)
 from paramserver.wire.job.watched import Watched
 from paramserver.wire.limits import MAX_START_TENSORS
 from paramserver.wire.statistics.labels import FEW_CATEGORIES, MAX_CATEGORIES, label_text
 
 #: The dtypes of all tensors of a job.
 Dtype = Literal["float32", "float64"]
+
+#: The values that `paramserver set` has given to keys of a job, by name.
+Changed = Mapping[str, str | int | float]
 
 #: The keys of the section `data` that name rows on which θ is scored.
 HeldOut = Literal["test", "validation"]
@@ -52,20 +76,36 @@ DEFAULT_STEPS = 200
 #: Step numbers must fit in 64 bits, and in a double for languages without such integers.
 MAX_STEPS = 10**15
 
-#: The keys of the section `train` that say how long it trains.
+#: The keys of the section `train` that say how long it trains. A job has at most one of them.
 LENGTH_KEYS = ("epochs", "steps", "updates")
 
+# Reasons for refusing a key, which several keys share.
+_ONE_SUM = {PRIVATE: "each step must add noise to the plain sum over all shards"}
+_NO_NOISE = {PRIVATE: "local steps have no noise"}
+_READS_LOSS = {PRIVATE: "the end of training would depend on the data"}
+_EXACT_WEIGHTS = {PRIVATE: "weights are divided by their exact sum"}
+_NO_EPOCHS = {PROGRAM: "needs the size of the data, which only your program knows: give steps instead"}
+_NO_DEADLINE = {PROGRAM: "does not apply, because a step of a program may take any time: leave it out"}
+_BUILT_IN_CODECS = {PROGRAM: "is for your own compressor, which a program cannot have: leave it out"}
+_ONLY_PROGRAMS = dict.fromkeys(
+    JOB,
+    "is only for programs that pull and push: give steps or epochs. To let fast shards take more steps than slow ones, "
+    "set weighted=True",
+)
 
-class TaskSection(Section):
+
+class TaskSection(SettingsSection):
     """The model, and its first parameters."""
 
     #: A built-in model, `module:Name` or `file.py:Name`.
-    use: FileName = Field(min_length=1)
+    use: FileName = setting(..., RESULT, JOB | SCRIPT | ALL_METHODS, EVERY_WORKER, min_length=1)
     #: The arguments of the model.
-    options: dict[str, Any] = Field(default_factory=dict)
+    options: dict[str, Any] = setting({}, RESULT, JOB | ALL_METHODS, EVERY_WORKER)
     #: The parameters to start from: a run directory, a saved model, a file of parameters, or their values by name, such
     #: as `{ w = [0.0], b = 0 }`; empty: the model's initial parameters.
-    start: FileName | dict[str, Any] = ""
+    start: FileName | dict[str, Any] = setting(
+        "", RESULT, JOB | LBFGS | ONLINE, WORKER, why_not={PRIVATE: "the earlier model is not covered by ε"}
+    )
 
     @property
     def name(self) -> str:
@@ -100,52 +140,92 @@ class TaskSection(Section):
         return options
 
 
-class DataSection(Section):
+class DataSection(SettingsSection):
     """The data, and how it is divided into shards and batches."""
 
     #: A file, a folder, a pattern, a URL, `builtin:NAME`, `module:function` or `file.py:function`.
-    source: FileName = Field(min_length=1)
+    source: FileName = setting(..., RESULT, JOB | SCRIPT | ALL_METHODS, EVERY_WORKER, min_length=1)
     #: Data of the same kind, on which the result is scored. With `sites`, it can also be a share of the rows.
-    test: FileOrShare = ""
+    test: FileOrShare = setting("", RESULT, JOB | ALL_METHODS, SERVER)
     #: Like `test`, but the model is scored on it during training. See docs/job-file.md#validation.
-    validation: FileOrShare = ""
+    validation: FileOrShare = setting("", RESULT, JOB | ALL_METHODS, WORKER)
     #: Epochs between two validations.
-    validate_every: float = Field(default=1.0, gt=0, le=10**9)
+    validate_every: float = setting(1.0, RESULT, JOB | ALL_METHODS, SERVER, gt=0, le=10**9)
     #: The column, array or file with the labels. See docs/job-file.md#sources.
-    label: str = ""
+    label: str = setting("", RESULT, MODEL | ALL_METHODS, EVERY_WORKER)
     #: Number of parts of the rows that are computed in parallel; at least as many as workers.
-    shards: int = Field(default=4, ge=1, le=65536)
+    shards: int = setting(4, RESULT, JOB | PROGRAM | SCRIPT | ALL_METHODS, EVERY_WORKER, ge=1, le=65536)
     #: Relative sizes of the shards, each above 0; empty: equal sizes.
-    shard_weights: list[Annotated[float, Field(gt=0)]] = Field(default_factory=list, fail_fast=True)
+    shard_weights: list[Annotated[float, Field(gt=0)]] = setting([], RESULT, JOB | ALL_METHODS, WORKER, fail_fast=True)
     #: Each shard is a range of consecutive rows instead of a random sample, so sorted data gives shards that differ.
-    contiguous_shards: bool = False
+    contiguous_shards: bool = setting(False, RESULT, JOB | ALL_METHODS, WORKER)
     #: Number of sites to wait for, if each has its own data; 0: all workers have the same data. See docs/privacy.md.
-    sites: int = Field(default=0, ge=0, le=65536)
+    sites: int = setting(0, RESULT, JOB | ALL_METHODS, WORKER, ge=0, le=65536)
     #: Rows of a step, over all shards; at least one for each shard; 0: all rows.
-    batch_size: int = Field(default=256, ge=0)
+    batch_size: int = setting(256, RESULT, JOB | ALL_METHODS, EVERY_WORKER, ge=0)
     #: What `batch_size` counts: the rows of each shard, or those of a step over all shards.
-    batch_of: Literal["shard", "step"] = "shard"
+    batch_of: Literal["shard", "step"] = setting(
+        "step",
+        RESULT,
+        JOB | LBFGS | ONLINE,
+        EVERY_WORKER,
+        why_not={PRIVATE: "all rows must have the same chance to be in a batch"},
+    )
     #: Scale every numeric column to (x − mean) / deviation, over all shards. Sparse matrices are not centred.
-    standardize: bool = False
+    standardize: bool = setting(
+        False,
+        RESULT,
+        MODEL | LBFGS | ONLINE,
+        EVERY_WORKER,
+        why_not={PRIVATE: "it reveals exact means; scale the columns yourself, with public numbers"},
+    )
     #: `linear_regression` and `mlp` learn values as (y − mean) / deviation. Results keep the unit of the labels.
-    standardize_label: bool = False
+    standardize_label: bool = setting(
+        False,
+        RESULT,
+        MODEL | LBFGS | ONLINE,
+        WORKER,
+        why_not={PRIVATE: "the mean and the deviation of the labels are exact"},
+    )
     #: Text columns, by name or number, whose cells become embedding keys. See docs/tables.md#sparse-models.
-    hash: list[str] = Field(default_factory=list, fail_fast=True)
+    hash: list[str] = setting(
+        [],
+        RESULT,
+        MODEL | LBFGS | ONLINE,
+        WORKER,
+        why_not={PRIVATE: "the model would reveal which values occur"},
+        fail_fast=True,
+    )
     #: The columns that are features, by name or number; empty: all except the label and the weight.
-    features: list[str] = Field(default_factory=list, fail_fast=True)
+    features: list[str] = setting([], RESULT, MODEL | ALL_METHODS, WORKER, fail_fast=True)
     #: Columns that are not features, such as ids.
-    ignore: list[str] = Field(default_factory=list, fail_fast=True)
+    ignore: list[str] = setting([], RESULT, MODEL | ALL_METHODS, WORKER, fail_fast=True)
     #: Columns of numbers that are categories, such as the numbers of shops.
-    categories: list[str] = Field(default_factory=list, fail_fast=True)
+    categories: list[str] = setting(
+        [],
+        RESULT,
+        MODEL | LBFGS | ONLINE,
+        WORKER,
+        why_not={PRIVATE: "the model would reveal which categories occur"},
+        fail_fast=True,
+    )
     #: Maximum number of categories per column that get their own feature. The rarest share one extra feature.
-    max_categories: int = Field(default=FEW_CATEGORIES, ge=1, le=MAX_CATEGORIES)
+    max_categories: int = setting(FEW_CATEGORIES, RESULT, MODEL | ALL_METHODS, WORKER, ge=1, le=MAX_CATEGORIES)
     #: The column with the weight of each row, 0 or more; empty: all rows count alike.
-    weight: str = ""
+    weight: str = setting("", RESULT, MODEL | LBFGS | ONLINE, WORKER, why_not=_EXACT_WEIGHTS)
     #: A factor for the weights of each class, such as `{ spam = 5 }`; `"balanced"` gives all classes the same total
     #: weight. It applies to training and validation, but not to test scores.
-    class_weight: Literal["balanced"] | dict[str, Annotated[float, Field(ge=0)]] | None = None
+    class_weight: Literal["balanced"] | dict[str, Annotated[float, Field(ge=0)]] | None = setting(
+        None, RESULT, MODEL | LBFGS | ONLINE, WORKER, why_not=_EXACT_WEIGHTS
+    )
     #: Rows with empty cells: refuse them, leave them out, or use the mean of the column.
-    missing: Literal["error", "drop", "mean"] = "error"
+    missing: Literal["error", "drop", "mean"] = setting(
+        "error",
+        RESULT,
+        MODEL | LBFGS | ONLINE,
+        WORKER,
+        why_not={PRIVATE: "it reveals exact means or counts; fill empty cells yourself, with a public value"},
+    )
 
     @property
     def needs_moments(self) -> bool:
@@ -194,7 +274,9 @@ class DataSection(Section):
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
-        if self.batch_of == "step" and 0 < self.batch_size < self.shards:
+        # The client fills in either key if the user has not set it.
+        has_both = {"batch_size", "shards"} <= self.model_fields_set
+        if has_both and self.batch_of == "step" and 0 < self.batch_size < self.shards:
             raise ValueError(
                 f"batch_size = {self.batch_size} is less than shards = {self.shards}, but a step needs a row of every "
                 f"shard: use a larger batch_size, or shards={self.batch_size}"
@@ -232,7 +314,7 @@ class DataSection(Section):
         return self
 
 
-class TrainSection(Section):
+class TrainSection(SettingsSection):
     """The consistency policy and the length of the training. A step is one gradient from every shard.
 
     A key that belongs to another mode has no effect until the job is switched to that mode.
@@ -240,43 +322,55 @@ class TrainSection(Section):
 
     #: `sync`: all shards make a step together; `async`: each shard by itself; `ssp`: as `async`, within `staleness`.
     #: For your own class, see docs/extending.md#consistency.
-    mode: Annotated[Literal["sync", "async", "ssp"], *OR_CUSTOM] = "sync"
-    #: `sync`: number of slowest shards that a step does not wait for. With `sites`, it counts sites.
-    backup_workers: int = Field(default=0, ge=0)
-    #: `ssp`: how many steps a shard may be ahead of the slowest. With `weighted`: fast shards wait once a slow
+    mode: Annotated[Literal["sync", "async", "ssp"], *OR_CUSTOM] = setting(
+        "sync", RESULT, JOB | PROGRAM | ONLINE, SERVER, can_set=True, why_not=_ONE_SUM
+    )
+    #: Number of slowest shards that a step does not wait for. With `sites`, it counts sites.
+    backup_workers: int = setting(
+        0, RESULT, JOB | PROGRAM | ONLINE, SERVER, modes=("sync",), can_set=True, why_not=_ONE_SUM, ge=0
+    )
+    #: How many steps a shard may be ahead of the slowest. With `weighted`: fast shards wait once a slow
     #: shard's next gradient would get a weight of `staleness` + 1.
-    staleness: int = Field(default=3, ge=0)
-    #: `async`, `ssp`: a gradient is computed again if θ had more updates than this since its pull; 0: no limit.
-    max_delay: int = Field(default=0, ge=0)
-    #: `async`, `ssp`: divide the learning rate by 1 + delay; with `ftrl`, the gradient.
-    staleness_scaling: bool = False
-    #: Only in `async`: fast shards take more steps, and gradients are weighted so that all rows still count equally.
+    staleness: int = setting(3, RESULT, JOB | PROGRAM | ONLINE, SERVER, modes=("ssp", "weighted"), can_set=True, ge=0)
+    #: A gradient is computed again if θ had more updates than this since its pull; 0: no limit.
+    max_delay: int = setting(0, RESULT, JOB | PROGRAM | ONLINE, SERVER, modes=OUTSIDE_SYNC, can_set=True, ge=0)
+    #: Divide the learning rate by 1 + delay; with `ftrl`, the gradient.
+    staleness_scaling: bool = setting(False, RESULT, JOB | PROGRAM, SERVER, modes=OUTSIDE_SYNC)
+    #: Fast shards take more steps, and gradients are weighted so that all rows still count equally.
     #: `steps` and `epochs` are then averages over the shards. See docs/choosing.md#weighted-gradients.
-    weighted: bool = False
+    weighted: bool = setting(False, RESULT, JOB | PROGRAM, SERVER, modes=("async", "weighted"))
     #: `mean`: divide the summed gradient by the number of examples; `sum`: do not.
-    reduce: Literal["mean", "sum"] = "mean"
-    #: `sync`: how the gradients of a step are combined. For your own class, see docs/extending.md#aggregation.
-    aggregate: Annotated[Literal["mean", "median"], *OR_CUSTOM] = "mean"
+    reduce: Literal["mean", "sum"] = setting(
+        "mean", RESULT, JOB | PROGRAM, SERVER, why_not={PRIVATE: "the server divides by the expected batch size"}
+    )
+    #: How the gradients of a step are combined. For your own class, see docs/extending.md#aggregation.
+    aggregate: Annotated[Literal["mean", "median"], *OR_CUSTOM] = setting(
+        "mean", RESULT, JOB | PROGRAM, SERVER, modes=("sync",), why_not=_ONE_SUM
+    )
     #: A gradient with a larger norm is refused; 0: no limit.
-    refuse_norm: float = Field(default=0.0, ge=0)
+    refuse_norm: float = setting(0.0, RESULT, JOB | PROGRAM, SERVER, why_not=_ONE_SUM, ge=0)
     #: Maximum number of batches that a worker computes, updating its own copy of θ, before it pushes once.
-    local_steps: int = Field(default=1, ge=1, le=65536)
+    local_steps: int = setting(1, RESULT, JOB | ONLINE, WORKER, why_not=_NO_NOISE, ge=1, le=65536)
     #: What the worker then pushes: the mean gradient of these batches, or the change of its copy of θ.
-    local_update: Literal["gradient", "difference"] = "gradient"
+    local_update: Literal["gradient", "difference"] = setting(
+        "gradient", RESULT, JOB | ONLINE, WORKER, why_not=_NO_NOISE
+    )
     #: Learning rate of the local steps; by default that of the optimizer; required for `difference`.
-    local_learning_rate: float | None = Field(default=None, gt=0)
+    local_learning_rate: float | None = setting(None, RESULT, JOB | ONLINE, SERVER, why_not=_NO_NOISE, gt=0)
     #: Passes over the data. If neither this nor `steps` is set, see docs/job-file.md#defaults.
-    epochs: float | None = Field(default=None, gt=0, le=10**9)
+    epochs: float | None = setting(None, LENGTH, JOB | ALL_METHODS, SERVER, why_not=_NO_EPOCHS, gt=0, le=10**9)
     #: Number of steps, instead of `epochs`.
-    steps: int | None = Field(default=None, ge=1, le=MAX_STEPS)
-    #: Only for a program in `async`: number of updates from all workers together, instead of `steps`.
-    updates: int | None = Field(default=None, ge=1, le=MAX_STEPS)
+    steps: int | None = setting(None, LENGTH, JOB | PROGRAM | SCRIPT | ALL_METHODS, SERVER, ge=1, le=MAX_STEPS)
+    #: Number of updates from all workers together, instead of `steps`.
+    updates: int | None = setting(
+        None, LENGTH, PROGRAM, SERVER, modes=("async", "weighted"), why_not=_ONLY_PROGRAMS, ge=1, le=MAX_STEPS
+    )
     #: Without `epochs` and `steps`: the minimum number of steps. Above 200, it counts only up to 100 epochs.
-    min_steps: int = Field(default=DEFAULT_STEPS, ge=1, le=MAX_STEPS)
+    min_steps: int = setting(DEFAULT_STEPS, LENGTH, JOB | ALL_METHODS, SERVER, why_not=_NO_EPOCHS, ge=1, le=MAX_STEPS)
     #: Decides batches and initial parameters.
-    seed: int = Field(default=0, ge=0, lt=2**32)
+    seed: int = setting(0, RESULT, JOB | PROGRAM | ALL_METHODS, EVERY_WORKER, ge=0, lt=2**32)
     #: The type of parameters, gradients and batches.
-    dtype: Dtype = "float32"
+    dtype: Dtype = setting("float32", RESULT, JOB | PROGRAM | ALL_METHODS, EVERY_WORKER)
 
     @model_validator(mode="after")
     def _one_length(self) -> Self:
@@ -344,20 +438,20 @@ class TrainSection(Section):
         return self.aggregate != "mean"
 
 
-class StopSection(Section):
+class StopSection(SettingsSection):
     """When to stop before the last step."""
 
     #: Stop when the loss is at most this. Outside `sync`, this is the recent loss.
-    target_loss: float | None = None
+    target_loss: float | None = setting(None, RESULT, JOB | PROGRAM | LBFGS | ONLINE, SERVER, why_not=_READS_LOSS)
     #: Stop when the relative change of the loss, or the norm of the gradient, is below this three times in a row;
     #: 0: never.
-    tolerance: float = Field(default=0.0, ge=0)
+    tolerance: float = setting(0.0, RESULT, JOB | PROGRAM | ONLINE, SERVER, why_not=_READS_LOSS, ge=0)
     #: Stop after this time of training; 0: never.
-    max_seconds: float = Field(default=0.0, ge=0)
+    max_seconds: float = setting(0.0, OPERATION, JOB | PROGRAM | LBFGS | ONLINE, SERVER, why_not=_READS_LOSS, ge=0)
     #: Stop after this many validations in a row without a better score; 0: never.
-    early_stopping: int = Field(default=0, ge=0)
+    early_stopping: int = setting(0, RESULT, JOB | ALL_METHODS, SERVER, ge=0)
     #: The score that decides which parameters are the best. See docs/job-file.md#validation.
-    watch: str = "loss"
+    watch: str = setting("loss", RESULT, JOB | ALL_METHODS, SERVER)
 
     @field_validator("watch")
     @classmethod
@@ -366,49 +460,70 @@ class StopSection(Section):
         return watch
 
 
-class ServerSection(Section):
+class ServerSection(SettingsSection):
     """Durability, and how the server treats its workers."""
 
-    #: Number of servers that share θ. See docs/machines.md#several-servers.
-    partitions: int = Field(default=1, ge=1, le=1024)
+    #: Number of servers to start, which share θ. Servers that are already running use their own number. See
+    #: docs/machines.md#several-servers.
+    servers: int = setting(
+        1,
+        OPERATION,
+        JOB | PROGRAM | SCRIPT | LBFGS | ONLINE,
+        SERVER,
+        why_not={PRIVATE: "one server must add all the noise"},
+        ge=1,
+        le=1024,
+    )
     #: What survives a crash of a server that has a state directory. See docs/guarantees.md#what-survives-a-failure.
-    durability: Literal["none", "snapshot", "log"] = "snapshot"
+    durability: Literal["none", "snapshot", "log"] = setting(
+        "snapshot", OPERATION, JOB | PROGRAM | SCRIPT | ALL_METHODS, SERVER
+    )
     #: Seconds between two snapshots. The default is 20 times the duration of the last one, and at least 30.
-    snapshot_every_s: float | None = Field(default=None, gt=0, le=86_400)
+    snapshot_every_s: float | None = setting(
+        None, OPERATION, JOB | PROGRAM | SCRIPT | ALL_METHODS, SERVER, gt=0, le=86_400
+    )
     #: The longest silence of a worker before others take over its shards. It is shorter if steps are short, see
     #: docs/guarantees.md#deadlines.
-    lease_s: float = Field(default=10.0, ge=0.1)
+    lease_s: float = setting(10.0, OPERATION, JOB | SCRIPT | ALL_METHODS, SERVER, why_not=_NO_DEADLINE, ge=0.1)
     #: A worker loses its shards and is restarted if a step takes longer than this, and ten times as long as usual.
-    stuck_s: float = Field(default=60.0, ge=0.1)
+    stuck_s: float = setting(60.0, OPERATION, JOB | ALL_METHODS, SERVER, why_not=_NO_DEADLINE, ge=0.1)
     #: The job fails after this long without a worker that can take a shard or replace a stuck worker; 0: never.
-    absent_s: float = Field(default=3600.0, ge=0)
+    absent_s: float = setting(3600.0, OPERATION, JOB | PROGRAM | SCRIPT | ALL_METHODS, SERVER, ge=0)
     #: Deal out shards by the measured speed of each worker and its link, or only by its number of processes.
     #: See docs/choosing.md#slow-workers.
-    balance: Literal["speed", "processes"] = "speed"
-    #: A worker gets no more work after this many invalid pushes.
-    max_bad_pushes: int = Field(default=3, ge=1)
+    balance: Literal["speed", "processes"] = setting(
+        "speed", OPERATION, JOB | ALL_METHODS, SERVER, why_not=_NO_DEADLINE
+    )
     #: Maximum number of rows in an embedding table; the least recently updated are dropped. 0: no limit.
-    table_max_rows: int = Field(default=0, ge=0)
+    table_max_rows: int = setting(0, RESULT, JOB | PROGRAM | ALL_METHODS, SERVER, can_set=True, ge=0)
     #: A row of an embedding table may be dropped if this many updates of θ in a row do not touch it; 0: never.
-    table_max_age: int = Field(default=0, ge=0, le=MAX_STEPS)
+    table_max_age: int = setting(0, RESULT, JOB | PROGRAM | ALL_METHODS, SERVER, can_set=True, ge=0, le=MAX_STEPS)
 
     def snapshot_interval_s(self, cost_s: float = 0.0) -> float:
         """Return the seconds until the next snapshot, given how long the last one took."""
         return self.snapshot_every_s or max(30.0, round(20 * cost_s))
 
 
-class WireSection(Section):
+class WireSection(SettingsSection):
     """Compression of float32 tensors in messages. The server always computes in float32."""
 
     #: Gradients, from workers to the server. For your own class, see docs/extending.md#compression.
-    push: Annotated[Literal["full", "bf16", "int8", "int4"], *OR_CUSTOM] = "full"
+    push: Annotated[Literal["full", "bf16", "int8", "int4"], *OR_CUSTOM] = setting(
+        "full",
+        RESULT,
+        JOB | PROGRAM | SCRIPT | ONLINE,
+        WORKER,
+        why_not={PRIVATE: "after compression, one row can change the sum by more than clip"},
+    )
     #: Parameters, from the server to workers. `int8` and `int4` round each update, and send only the change.
-    pull: Literal["full", "bf16", "int8", "int4"] = "full"
+    pull: Literal["full", "bf16", "int8", "int4"] = setting(
+        "full", RESULT, JOB | PROGRAM | SCRIPT | PRIVATE | ONLINE, WORKER
+    )
     #: With your own compressor: add the compression error (the residual) to the shard's next gradient. This is on
     #: by default. Turn it off for an unbiased compressor.
-    error_feedback: bool | None = None
+    error_feedback: bool | None = setting(None, RESULT, JOB | ALL_METHODS, WORKER, why_not=_BUILT_IN_CODECS)
     #: With error feedback: number of steps between two pushes that carry the whole residual.
-    exact_every: int = Field(default=64, ge=1, le=10**6)
+    exact_every: int = setting(64, RESULT, JOB | ALL_METHODS, SERVER, why_not=_BUILT_IN_CODECS, ge=1, le=10**6)
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
@@ -458,20 +573,20 @@ class ScriptSection(Section):
     is_running: bool = False
 
 
-#: Settings that a line search requires. It needs the exact loss and gradient of all rows, and stops by itself.
-NEEDED_BY_SEARCH: dict[str, str | int] = {
-    "data.batch_size": 0,
-    "train.mode": "sync",
-    "train.backup_workers": 0,
-    "train.reduce": "mean",
-    "train.aggregate": "mean",
-    "train.refuse_norm": 0,
-    "train.local_steps": 1,
-    "train.local_update": "gradient",
-    "stop.tolerance": 0,
-    "wire.push": "full",
-    "wire.pull": "full",
-}
+class OnlineSection(Section):
+    """The default length of a model that learns example by example, and how often its shards exchange their changes.
+
+    Only the server knows the number of rows, so it computes both from these numbers; see `length`.
+    """
+
+    epochs: int = Field(ge=1, le=10**9)
+    #: With more rows, the job takes only as many epochs as fit into this number of examples, at least one; 0: no limit.
+    max_examples: int = Field(default=0, ge=0)
+    #: The target number of rows between two exchanges, over all shards.
+    rows_per_exchange: int = Field(default=1, ge=1)
+    #: The bounds on these exchanges per epoch, if it has that many batches. A small `train.local_steps` gives more.
+    min_exchanges: int = Field(default=1, ge=1)
+    max_exchanges: int = Field(default=1, ge=1)
 
 
 class Job(Section):
@@ -506,6 +621,8 @@ class Job(Section):
     script: ScriptSection | None = None
     #: Set if programs pull and push by themselves, without a model or a data source. `ps.connect` fills it in.
     program: ProgramSection | None = None
+    #: Set if a built-in model learns example by example. The client fills it in.
+    online: OnlineSection | None = None
     #: SHA-256 of the files that the job names, and of those that its code imports, by name. The client fills it in.
     versions: dict[str, str] = Field(default_factory=dict)
     #: SHA-256 of the archive of the files that travel with the job; empty if none do. The client fills it in.
@@ -534,6 +651,45 @@ class Job(Section):
     def is_script(self) -> bool:
         """Whether the processes have the model and the optimizer, and the server only plans their rounds."""
         return self.script is not None
+
+    @property
+    def kinds(self) -> Kind:
+        """The kind of the job, and its methods. A job names a module like any other model, so both have `MODEL`."""
+        kinds = PROGRAM if self.program is not None else SCRIPT if self.is_script else MODEL
+        for method, is_used in (
+            (PRIVATE, self.privacy is not None),
+            (LBFGS, self.optimizer.uses_line_search),
+            (ONLINE, self.online is not None),
+        ):
+            if is_used:
+                kinds |= method
+        return kinds
+
+    def value_of(self, key: Key) -> Any:
+        """Return the value of a key; its default if the job lacks the section."""
+        return getattr(getattr(self, key.section), key.name, key.default)
+
+    def has_effect(self, key: Key) -> bool:
+        """Return whether a key has an effect in the job's mode."""
+        return key.declared.has_effect(self.train.mode, self.train.weighted)
+
+    def with_changes(self, changes: Changed) -> Job:
+        """Return the job with the values that `paramserver set` has given it; the job itself if there are none.
+
+        Raises:
+            JobError: if a key cannot change while a job runs, or the job would be invalid.
+        """
+        if not changes:
+            return self
+        sections = self.model_dump()
+        for name, value in changes.items():
+            if name not in SETTABLE_KEYS:
+                raise JobError(
+                    f"{name!r:.80} cannot change while a job runs{did_you_mean(name, SETTABLE_KEYS) or '.'} These "
+                    f"settings can: {', '.join(SETTABLE_KEYS)}"
+                )
+            sections[SETTABLE_KEYS[name].section][name] = value
+        return self.from_dict(sections)
 
     @property
     def is_scored_by_workers(self) -> bool:
@@ -574,20 +730,13 @@ class Job(Section):
         return self
 
     @model_validator(mode="after")
-    def _privacy_fits(self) -> Self:
-        if self.privacy is not None:
-            _check_private(self)
-        return self
-
-    @model_validator(mode="after")
-    def _program_fits(self) -> Self:
+    def _kinds_fit(self) -> Self:
         if self.program is not None:
             _check_program(self)
-        elif self.train.updates is not None:
-            raise ValueError(
-                f"train.updates = {self.train.updates} is only for programs that pull and push: give steps or epochs. "
-                "To let fast shards take more steps than slow ones, set weighted=True"
-            )
+        if self.privacy is not None:
+            _check_private(self)
+        for kind in self.kinds:
+            _check_keys(self, kind)
         return self
 
     @model_validator(mode="after")
@@ -648,23 +797,18 @@ class Job(Section):
 
     @model_validator(mode="after")
     def _search_fits(self) -> Self:
-        if not self.optimizer.uses_line_search:
-            return self
-        for key, needed in NEEDED_BY_SEARCH.items():
-            value = attrgetter(key)(self)
-            # The client fills in the batch size if the user has not set it.
-            is_unset = key == "data.batch_size" and "batch_size" not in self.data.model_fields_set
-            if value != needed and not is_unset:
-                raise ValueError(
-                    f"{key} = {value!r} cannot be combined with optimizer.name = {self.optimizer.name!r}: "
-                    f"set {key.partition('.')[2]}={needed!r}"
-                )
+        # The client fills in the batch size if the user has not set it.
+        if self.optimizer.uses_line_search and self.data.batch_size and "batch_size" in self.data.model_fields_set:
+            raise ValueError(
+                f"data.batch_size = {self.data.batch_size} cannot be combined with optimizer.name = "
+                f"{self.optimizer.name!r}: set batch_size=0"
+            )
         return self
 
     @model_validator(mode="after")
     def _fits_several_servers(self) -> Self:
         """Refuse settings that need whole gradients if θ is divided over several servers."""
-        if self.server.partitions == 1:
+        if self.server.servers == 1:
             return self
         train = self.train
         name = self.optimizer.name
@@ -683,7 +827,7 @@ class Job(Section):
         ):
             if is_set:
                 raise ValueError(
-                    f"{key} needs whole gradients, but with server.partitions = {self.server.partitions} each server"
+                    f"{key} needs whole gradients, but each of the {self.server.servers} servers"
                     f" holds a part of them: use {instead}, or one server"
                 )
         return self
@@ -716,6 +860,8 @@ class Job(Section):
             raise JobError(f"{path}: a job file cannot name a script: run it with `paramserver launch SCRIPT`")
         if "program" in sections:
             raise JobError(f"{path}: a job file cannot describe a program: give its settings to ps.connect")
+        if "online" in sections:
+            raise JobError(f"{path}: the section online follows from the model: leave it out")
         return cls.from_dict(sections, origin=str(path)).in_folder(path.parent)
 
     @classmethod
@@ -761,10 +907,35 @@ class Job(Section):
         return self.from_dict(self.model_dump())
 
 
+class Key(NamedTuple):
+    """A key of a job."""
+
+    section: str
+    name: str
+    #: The default of the format; None if the key is required.
+    default: Any
+    declared: Declaration
+
+    def __str__(self) -> str:
+        return f"{self.section}.{self.name}"
+
+
 #: The sections that every job has, by name.
-SECTIONS: dict[str, type[Section]] = {
-    name: field.annotation for name, field in Job.model_fields.items() if field.annotation in Section.__subclasses__()
+SECTIONS: dict[str, type[SettingsSection]] = {
+    name: field.annotation
+    for name, field in Job.model_fields.items()
+    if field.annotation in SettingsSection.__subclasses__()
 }
+
+#: All keys that users can set.
+KEYS = tuple(
+    Key(name, key, section.default_of(key), declared)
+    for name, section in (SECTIONS | {"privacy": PrivacySection}).items()
+    for key, declared in declarations(section).items()
+)
+
+#: The keys that `paramserver set` can change, by name.
+SETTABLE_KEYS = {key.name: key for key in KEYS if key.declared.can_set}
 
 
 def named_arrays(values: Mapping[Any, Any]) -> dict[str, NDArray[Any]]:
@@ -800,8 +971,37 @@ def _decode_text(content: bytes) -> str:
     return content.decode("utf-16" if is_utf16 else "utf-8-sig")
 
 
+def _check_keys(job: Job, kind: Kind) -> None:
+    """Refuse a key that a kind of job, or a method, does not use. Its default is allowed.
+
+    Raises:
+        ValueError: with the key, its value and the reason.
+    """
+    for key in KEYS:
+        reason = key.declared.why_refused(kind)
+        value = job.value_of(key)
+        if not reason or value == key.default:
+            continue
+        given = f"{key} = {'true' if value is True else reprlib.repr(value)}"
+        if kind not in ALL_METHODS:
+            if kind is MODEL or value != FIXED_SETTINGS.get(key.section, {}).get(key.name):
+                raise ValueError(f"{given} {reason}")
+        elif not job.has_effect(key):
+            continue
+        elif kind is PRIVATE:
+            raise ValueError(f"{given} cannot be combined with privacy: {reason}. Leave out {key}")
+        elif kind is LBFGS:
+            raise ValueError(
+                f"{given} cannot be combined with optimizer.name = {job.optimizer.name!r}: {reason}. "
+                f"Leave out {key.name}"
+            )
+        elif key.declared.reader is not SERVER:
+            # The server treats the changes of such a model like any gradient, so it can still apply its own keys.
+            raise ValueError(f"{given} cannot be combined with the local steps of {job.task.use}: {reason}")
+
+
 def _check_program(job: Job) -> None:
-    """Refuse settings that a program would ignore.
+    """Refuse combinations of settings that a program cannot have.
 
     Raises:
         ValueError: with the key and the reason.
@@ -815,11 +1015,10 @@ def _check_program(job: Job) -> None:
             f"weighted = true cannot be combined with steps = {job.train.steps}, because fast ranks take more steps "
             f"than slow ones: give updates={job.train.steps * job.data.shards} instead"
         )
-    for name, section in SECTIONS.items():
-        for key, value in getattr(job, name):
-            expected = FIXED_SETTINGS.get(name, {}).get(key, section.default_of(key))
-            if key != "shards" and (reason := why_refused(name, key)) and value != expected:
-                raise ValueError(f"{name}.{key} {reason}")
+    for name, fixed in FIXED_SETTINGS.items():
+        for key, value in fixed.items():
+            if getattr(getattr(job, name), key) != value:
+                raise ValueError(f"the job of a program needs {name}.{key} = {value!r}")
     if is_custom(job.wire.push):
         raise ValueError(f"push = {job.wire.push!r} is not built in: use 'bf16', 'int8' or 'int4' in a program")
     if job.optimizer.schedule == "cosine" and job.train.steps == MAX_STEPS:
@@ -838,17 +1037,11 @@ def _check_private(job: Job) -> None:
         ValueError: with the key, its value and the reason.
     """
     data = job.data
-    # The client fills in `batch_of` if the user has left it out.
-    counts_shards = data.batch_of == "shard" and "batch_of" in data.model_fields_set
-    for key, is_wrong, reason in (
-        *((key, attrgetter(key)(job) != value, reason) for key, (value, reason) in REQUIRED_SETTINGS.items()),
-        ("data.batch_of", counts_shards, "all rows must have the same chance to be in a batch"),
-        ("optimizer.name", job.optimizer.uses_line_search, "it needs the exact loss"),
-    ):
-        if is_wrong:
-            actual = attrgetter(key)(job)
-            shown = "true" if actual is True else repr(actual)
-            raise ValueError(f"{key} = {shown} cannot be combined with privacy: {reason}. Leave out {key}")
+    if job.optimizer.uses_line_search:
+        raise ValueError(
+            f"optimizer.name = {job.optimizer.name!r} cannot be combined with privacy: it needs the exact loss. Leave "
+            "out optimizer.name"
+        )
     for key in HELD_OUT:
         # A client replaces "?:?" with the name of data in memory.
         is_source = data.source != "?:?" and data.file_of(key) and normpath(data.file_of(key)) == normpath(data.source)

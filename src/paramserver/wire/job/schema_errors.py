@@ -70,7 +70,8 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
             return f"unknown key {key!r}: {use_example('train.aggregate', OPTIONS_OF_EXAMPLES[path[-1]])}"
         case "extra_forbidden":
             # Do not suggest the keys that the client fills in.
-            allowed = [name for name in _keys_at(path[:-1], job) if name not in ("project", "script", "program")]
+            filled_in = "project", "script", "program", "online"
+            allowed = [name for name in _keys_at(path[:-1], job) if name not in filled_in]
             # Check whether the key is in the wrong section, since our hints name keys without their section.
             sections = [name for name in _sections(job) if len(path) <= 2 and path[-1] in _keys_at([name], job)]
             if sections:

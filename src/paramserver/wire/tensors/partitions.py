@@ -53,10 +53,10 @@ ALONE = Place()
 def partition_layouts(layout: Layout, job: Job) -> list[Layout]:
     """Return the parts of θ on the servers of a job. For L-BFGS, which needs all of θ, server 0 holds everything."""
     if job.optimizer.uses_line_search:
-        return [layout, *(_part(layout, layout.size, layout.size) for _ in range(1, job.server.partitions))]
-    if job.wire.pulls_changes and job.server.partitions > 1:
-        return _in_buckets(layout, job.server.partitions)
-    return divide(layout, job.server.partitions)
+        return [layout, *(_part(layout, layout.size, layout.size) for _ in range(1, job.server.servers))]
+    if job.wire.pulls_changes and job.server.servers > 1:
+        return _in_buckets(layout, job.server.servers)
+    return divide(layout, job.server.servers)
 
 
 def _in_buckets(layout: Layout, partitions: int) -> list[Layout]:

@@ -1,7 +1,7 @@
 """The optional features of workers.
 
 A worker names its features in `Join.features`. It gets no job that needs a feature it lacks, since it would silently
-compute the wrong gradients or skip validation. Every job key requires a feature unless it is exempted below, so a
+compute the wrong gradients or skip validation. Each key declares whether workers read it, so a
 worker cannot ignore a key that was added after it was written.
 """
 
@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from typing import get_args
 
-from paramserver.wire.job.schema import SECTIONS, Job
+from paramserver.wire.job.schema import KEYS, SECTIONS, Job, Key
 from paramserver.wire.job.section import is_custom
+from paramserver.wire.job.setting import EVERY_WORKER, WORKER
 
 # `Join` states the protocol together with the features.
 from paramserver.wire.versions import PROTOCOL as PROTOCOL
@@ -19,72 +20,37 @@ from paramserver.wire.versions import PROTOCOL as PROTOCOL
 TABLES = "tables"
 
 #: The keys that every worker must implement.
-CORE_KEYS = (
-    "task.use",
-    "task.options",
-    "data.source",
-    "data.label",
-    "data.shards",
-    "data.batch_size",
-    "data.batch_of",
-    "data.standardize",
-    "train.seed",
-    "train.dtype",
-    "optimizer.name",
-)
+CORE_KEYS = tuple(str(key) for key in KEYS if key.declared.reader is EVERY_WORKER)
 
-#: Keys that only the server or the client reads, and keys that are part of another key's feature.
-_EXEMPT_KEYS = {
-    "task": "",
-    "data": "test validate_every",
-    "train": "mode backup_workers staleness max_delay staleness_scaling weighted reduce aggregate refuse_norm "
-    "epochs steps updates min_steps local_learning_rate",
-    "optimizer": "learning_rate momentum nesterov weight_decay beta1 beta2 epsilon rho initial_accumulator l1 l2 beta "
-    "clip_norm schedule warmup_steps decay_steps decay_rate final_learning_rate groups",
-    "wire": "exact_every",
-}
+_OPTIONAL_KEYS = [key for key in KEYS if key.declared.reader is WORKER]
 
 #: Each value of these keys is a feature, such as `wire.push=int8`. `own` stands for a user-defined class.
 _PER_VALUE_FEATURE_KEYS = ("train.local_update", "wire.push", "wire.pull")
 
 
-def _optional_keys(section: str) -> list[str]:
-    names = SECTIONS[section].model_fields
-    without = _EXEMPT_KEYS[section].split()
-    return [name for name in names if name not in without and f"{section}.{name}" not in CORE_KEYS]
-
-
-def _feature(key: str, value: str) -> str:
-    if key not in _PER_VALUE_FEATURE_KEYS:
-        return key
+def _feature(key: Key, value: str) -> str:
+    if str(key) not in _PER_VALUE_FEATURE_KEYS:
+        return str(key)
     return f"{key}=own" if is_custom(value) else f"{key}={value}"
 
 
-def _features_of(section: str, name: str) -> list[str]:
-    key = f"{section}.{name}"
-    if key not in _PER_VALUE_FEATURE_KEYS:
-        return [key]
-    field = SECTIONS[section].model_fields[name]
-    values = [value for value in get_args(field.annotation) if value != field.default]
-    if key == "wire.push":
+def _features_of(key: Key) -> list[str]:
+    if str(key) not in _PER_VALUE_FEATURE_KEYS:
+        return [str(key)]
+    annotation = SECTIONS[key.section].model_fields[key.name].annotation
+    values = [value for value in get_args(annotation) if value != key.default]
+    if str(key) == "wire.push":
         values.append("own")
     return [f"{key}={value}" for value in values]
 
 
-_OPTIONAL = [(section, name) for section in _EXEMPT_KEYS for name in _optional_keys(section)]
-
 #: All features. docs/wire-format.md#optional-parts explains them.
-FEATURES = (*(feature for key in _OPTIONAL for feature in _features_of(*key)), "privacy", TABLES)
+FEATURES = (*(feature for key in _OPTIONAL_KEYS for feature in _features_of(key)), "privacy", TABLES)
 
 
 def required_features(job: Job, has_tables: bool = False) -> list[str]:
     """Return the features that a worker needs for a job."""
-    settings = job.non_defaults()
-    features = [
-        _feature(f"{section}.{name}", settings[section][name])
-        for section, name in _OPTIONAL
-        if name in settings.get(section, ())
-    ]
+    features = [_feature(key, value) for key in _OPTIONAL_KEYS if (value := job.value_of(key)) != key.default]
     if job.privacy is not None:
         features.append("privacy")
     if has_tables:

@@ -34,7 +34,14 @@ def make_job(sites: int = 3, data: dict[str, Any] | None = None, stop: Any = Non
     return Job.from_dict(
         {
             "task": {"use": "model"},
-            "data": {"source": "rows", "sites": sites, "shards": 2 * sites, "batch_size": 4, **(data or {})},
+            "data": {
+                "source": "rows",
+                "sites": sites,
+                "shards": 2 * sites,
+                "batch_size": 4,
+                "batch_of": "shard",
+                **(data or {}),
+            },
             "optimizer": {"name": train.pop("optimizer", "sgd")},
             "train": {"steps": 6, "staleness": 1, **train},
             "stop": stop or {},
@@ -132,8 +139,7 @@ class Federation:
             self.feed(ev.Tick())
 
     def switch(self, **changes: Any) -> None:
-        train = Job.from_dict(self.job.model_dump() | {"train": self.job.train.model_dump() | changes}).train
-        self.feed(ev.PolicyChanged(train, BUILT_IN))
+        self.feed(ev.SettingsChanged(self.job.with_changes(changes), changes, BUILT_IN))
 
     def state(self) -> EngineState:
         """Return the state of the engine, as it comes back from a file."""

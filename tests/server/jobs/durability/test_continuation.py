@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.jobs.durability.continuation import continue_in, continued_snapshot
+from paramserver.server.jobs.durability.continuation import check_can_continue, continue_in, continued_snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_format import SegmentName, commit_record, opening
-from paramserver.server.storage.wal_reader import acknowledged, policy_of
+from paramserver.server.storage.wal_reader import acknowledged, changes_of
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import RequestError, StateError
 from paramserver.wire.job.methods import load_nothing
@@ -62,14 +62,15 @@ def test_a_job_that_has_ended_by_itself_stays_done(name: str) -> None:
 
 
 def test_a_shorter_job_is_refused_with_both_lengths() -> None:
-    for snapshot in (beginning(job_of("adam", 5)), trained(beginning(job_of("adam", 5)))):
-        with pytest.raises(RequestError, match=r"train\.steps = 4 is shorter than train\.steps = 5"):
-            continued_snapshot(snapshot, job_of("adam", 4))
+    with pytest.raises(RequestError, match=r"train\.steps is 4, not 5"):
+        check_can_continue(job_of("adam", 5), job_of("adam", 4))
+    with pytest.raises(RequestError, match=r"train\.steps = 4 is shorter than train\.steps = 5"):
+        continued_snapshot(trained(beginning(job_of("adam", 5))), job_of("adam", 4))
 
 
 def test_a_switched_policy_is_kept_when_the_job_is_extended() -> None:
     done = trained(beginning(job_of("adam", 3)))
-    switched = replace(done, train=done.job.train.model_copy(update={"mode": "async"}))
+    switched = replace(done, changes={"mode": "async"})
     run = Controller(continued_snapshot(switched, job_of("adam", 6)), {}, time.monotonic, 0, load_nothing)
     assert (run.job.train.mode, run.job.train.steps, run.engine.total_steps) == ("async", 6, 6)
 
@@ -132,14 +133,14 @@ def test_a_call_that_was_killed_can_be_repeated(
 
 def test_no_file_names_the_code_of_the_old_job_afterwards(tmp_path: Path) -> None:
     old, new = (make_job(train={"steps": n, "mode": f"{file}.py:Mode"}) for n, file in ((3, "old"), (4, "new")))
-    tag = saved(tmp_path, replace(beginning(old), train=old.train))
+    tag = saved(tmp_path, replace(beginning(old), changes={"max_delay": 2}))
     name = SegmentName(1, tag, 0, bytes(8))
     log = tmp_path / str(name)
-    log.write_bytes(b"".join([*opening(name, old.train, 0), commit_record(name.segment_id, 0)]))
+    log.write_bytes(b"".join([*opening(name, {"max_delay": 2}, 0), commit_record(name.segment_id, 0)]))
     continue_in(tmp_path, new)
     assert not [file for file in tmp_path.iterdir() if b"old.py" in file.read_bytes()]
-    assert (policy_of(name, log), acknowledged([(name, log)])) == (new.train, 0)
-    log.write_bytes(b"".join(opening(name, old.train, 0)))
+    assert (changes_of(name, log), acknowledged([(name, log)])) == ({"max_delay": 2}, 0)
+    log.write_bytes(b"".join(opening(name, {"mode": old.train.mode}, 0)))
     with pytest.raises(RequestError, match=r"old\.py:Mode"):
         continue_in(tmp_path, new)
 
@@ -178,7 +179,7 @@ def vectors(*parts: Snapshot) -> tuple[bytes, bytes]:
 def test_several_servers_continue_as_one_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, more: Sections
 ) -> None:
-    job, longer = (job_of(name, steps, server={"partitions": 2}, **more) for steps in (2, 3))
+    job, longer = (job_of(name, steps, server={"servers": 2}, **more) for steps in (2, 3))
     before, _ = on_two_servers(monkeypatch, job, tmp_path)
     continue_in(tmp_path / "0", longer)
     found = on_two_servers(monkeypatch, longer, tmp_path)
@@ -191,7 +192,7 @@ def test_several_servers_continue_as_one_does(
 
 
 def test_a_job_with_a_log_continues(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    server = {"partitions": 2, "durability": "log"}
+    server = {"servers": 2, "durability": "log"}
     job, longer = (make_job(train={"steps": steps, "mode": "async"}, server=server) for steps in (4, 6))
     before, _ = on_two_servers(monkeypatch, job, tmp_path)
     (tmp_path / "0").rename(tmp_path / "server-0")
@@ -200,7 +201,7 @@ def test_a_job_with_a_log_continues(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     continue_in(tmp_path, longer)
     (tmp_path / "server-0").rename(tmp_path / "0")
     last, _ = on_two_servers(monkeypatch, longer, tmp_path)
-    assert (last.version, (last.train or last.job.train).steps) == (6 * job.data.shards, 6)
+    assert (last.version, last.current_job.train.steps) == (6 * job.data.shards, 6)
     assert before.history is not None
     assert last.history is not None
     assert last.history["seconds"][:4].tolist() == pytest.approx(before.history["seconds"].tolist(), abs=1e-9)

@@ -59,7 +59,7 @@ INVALID_CREATES = [
     ({"settings_json": "{"}, "not valid JSON"),
     ({"settings_json": "[]"}, "must be a JSON object"),
     ({"settings_json": '{"learning_rate": 1}'}, "given twice"),
-    ({"settings_json": '{"lr": 1}'}, "did you mean 'learning_rate'"),
+    ({"settings_json": '{"lr": 1}'}, "'lr': use learning_rate"),
     ({"settings_json": '{"local_steps": 2}'}, "local_steps needs a model"),
     ({"settings_json": '{"push": "int8"}', "dtype": "float32"}, "do not support compression"),
     ({"settings_json": '{"pull": "bf16"}', "dtype": "float32"}, "do not support compression"),
@@ -117,7 +117,7 @@ def test_a_theta_that_fits_only_as_bytes_is_refused_as_values(control: Control) 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_an_invalid_push_is_an_error_and_the_step_can_still_be_pushed(control: Control, mode: str) -> None:
-    job = UnaryJob(control, mode=mode, dtype="float32", settings={"max_bad_pushes": 1}).create()
+    job = UnaryJob(control, mode=mode, dtype="float32").create()
     pulled = job.pull(0)
     for changes, text in INVALID_PUSHES + INVALID_IN_MODE[mode]:
         with refused("INVALID_ARGUMENT", text):

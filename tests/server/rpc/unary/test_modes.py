@@ -122,7 +122,7 @@ def test_a_step_that_began_before_a_switch_to_sync_is_repeated_without_an_error(
     job.step(0, [1, 0])
     before = job.pull(0)
     job.step(1, [0, 1])
-    control.stub.SetPolicy(pb.SetPolicyRequest(job_id=job.name, mode="sync"), timeout=DEADLINE_S)
+    control.stub.Set(pb.SetRequest(job_id=job.name, changes_json='{"mode": "sync"}'), timeout=DEADLINE_S)
     for _ in range(2):
         assert "compute it again" in job.push(0, before, [100, 100]).reason
     job.step(0, [2, 0])

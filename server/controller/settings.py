@@ -1,0 +1,47 @@
+"""Checks a change of settings against the running job. `Job.with_changes` has already checked the values."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from paramserver.server.engine.engine import Engine
+from paramserver.server.partition.partition import Partition
+from paramserver.wire.errors import JobError, NotReady
+from paramserver.wire.job.schema import Job
+
+
+def check_changes(job: Job, names: Collection[str], engine: Engine, partition: Partition) -> None:
+    """Check that new values of the named keys would do what they say; `job` has these values.
+
+    Raises:
+        JobError: if one would not.
+        NotReady: if that is not known before the first parameters.
+    """
+    if "learning_rate" in names and (reason := _why_rate_is_fixed(job)):
+        raise JobError(f"learning_rate cannot change in this job, because {reason}: start a new job with that rate")
+    for name in ("table_max_rows", "table_max_age"):
+        if name in names and getattr(job.server, name):
+            _check_table_limit(name, job, engine, partition)
+
+
+def _why_rate_is_fixed(job: Job) -> str:
+    optimizer = job.optimizer
+    if optimizer.uses_line_search:
+        return f"{optimizer.name} finds the length of its steps by itself"
+    if optimizer.record.has_fixed_rate:
+        return f"the state of {optimizer.name} holds terms of all steps at one rate"
+    if job.train.uses_local_steps:
+        return "its workers take local steps with the rate that they got at the start"
+    return ""
+
+
+def _check_table_limit(name: str, job: Job, engine: Engine, partition: Partition) -> None:
+    if job.program is None and partition.store is None:
+        raise NotReady(f"the job has no parameters yet: set {name} once it trains")
+    if not (partition.has_tables or (job.program is not None and job.program.tables)):
+        raise JobError(f"{name} limits embedding tables, but this job has none")
+    if engine.needs_all_rows:
+        raise JobError(
+            f"{name} cannot be set, because the model has given an embedding its first rows, and a removed row would "
+            "begin again with 0"
+        )
