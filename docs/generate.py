@@ -144,7 +144,7 @@ def _optimizer_rows() -> Iterator[tuple[str, ...]]:
 
 def _keys_that_replace_methods() -> str:
     lines = []
-    for method, subject in ((LBFGS, "`lbfgs`"), (ONLINE, "Learning example by example")):
+    for method, subject in ((LBFGS, "`lbfgs`"), (ONLINE, "Example-by-example learning")):
         keys = [key for key in KEYS if MODEL in key.declared.kinds and method not in key.declared.kinds]
         names = [f"`{key.name}`" for key in keys if "sync" in key.declared.modes and not key.declared.is_option]
         line = f"- {subject} does not support {', '.join(names)}, or the options of other optimizers."

@@ -172,7 +172,7 @@ class MeasuredCluster(AbstractContextManager["MeasuredCluster"]):
     def start_training(self, job: str, run: Path) -> MeasuredProcess:
         """Start to train the job file with the text `job`, in a process named `client`."""
         (self._base / "job.toml").write_text(job, encoding="utf-8")
-        options = ["--server", self.address, "--servers", len(self._addresses), "--run", run]
+        options = ["--server", self.address, "--run", run]
         return self._start("client", "train", "job.toml", *options)
 
     def train(self, job: str, run: Path) -> None:

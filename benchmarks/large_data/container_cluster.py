@@ -61,7 +61,7 @@ class ContainerCluster:
 
     def start_training(self, name: str, job: str, run: str) -> str:
         """Start a client for a file in the job's folder, and return its container."""
-        options = f"--server {self.servers[0]}:{PORT} --servers {len(self.servers)} --run {run}"
+        options = f"--server {self.servers[0]}:{PORT} --run {run}"
         return self.start(name, "client", f"train folder/{job} {options}")
 
     def finish(self, container: str, exit_status: int = 0) -> None:

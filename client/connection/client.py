@@ -209,7 +209,7 @@ class ControlClient:
         client uploads the newest snapshot in `state`. You can repeat the call safely.
 
         Args:
-            job: the job as it was submitted. It may be longer, have other settings of operation, and its files may
+            job: the job as it was submitted. It may be longer, have other operational settings, and its files may
                 have other names and versions. None: the job as the server has saved it.
             job_id: its id or its name.
             state: the folder `state` of a run directory, with the snapshots of a local run or a `SnapshotCopier`.
@@ -279,7 +279,7 @@ class ControlClient:
         """Return the job as the server gets it from `submit` and `resume`. `paramserver.Client` extends this step."""
         if job.server.servers > 1 and (count := self._count_servers(absent_s)) != job.server.servers:
             log.warning(
-                "servers = %d is ignored: the job runs on the %d at %s", job.server.servers, count, self.address
+                "servers = %d is ignored: the job uses the %d running at %s", job.server.servers, count, self.address
             )
         return self.send_files(job, job_id, absent_s)
 
@@ -486,7 +486,7 @@ class ControlClient:
         """Change settings of the running job, which may be a program's. Return when the change is on disk.
 
         θ and the optimizer's state stay as they are. If the mode or one of its keys changes, workers repeat the steps
-        in progress. The job still continues with the settings that it was submitted with, and then keeps the changes.
+        in progress. To resume the job later, pass its original settings. The changes stay in effect.
 
         Args:
             job: its name or id; by default the job of this client, or else the current job.

@@ -403,7 +403,7 @@ class Controller:
                 self._check_and_end(effect)
 
     def _change_settings(self, change: ev.ChangeSettings) -> None:
-        is_new_policy = change.job.train != self.job.train
+        is_new_policy = change.job.policy != self.job.policy
         self.changes = change.changes
         self.changed_at = self.engine.version
         for remote in self.remotes:

@@ -29,7 +29,9 @@ def _why_rate_is_fixed(job: Job) -> str:
     if optimizer.uses_line_search:
         return f"{optimizer.name} finds the length of its steps by itself"
     if optimizer.record.has_fixed_rate:
-        return f"the state of {optimizer.name} holds terms of all steps at one rate"
+        return f"the state of {optimizer.name} assumes a constant rate"
+    if optimizer.final_learning_rate and any(group.learning_rate for group in optimizer.groups):
+        return "with final_learning_rate, that would also change the schedule of groups that have their own rate"
     if job.train.uses_local_steps:
         return "its workers take local steps with the rate that they got at the start"
     return ""
@@ -37,11 +39,11 @@ def _why_rate_is_fixed(job: Job) -> str:
 
 def _check_table_limit(name: str, job: Job, engine: Engine, partition: Partition) -> None:
     if job.program is None and partition.store is None:
-        raise NotReady(f"the job has no parameters yet: set {name} once it trains")
+        raise NotReady(f"the job has no parameters yet: set {name} after training has started")
     if not (partition.has_tables or (job.program is not None and job.program.tables)):
         raise JobError(f"{name} limits embedding tables, but this job has none")
     if engine.needs_all_rows:
         raise JobError(
-            f"{name} cannot be set, because the model has given an embedding its first rows, and a removed row would "
-            "begin again with 0"
+            f"{name} cannot be set, because the model initialises an embedding itself, and a dropped row would "
+            "restart at 0"
         )

@@ -386,7 +386,7 @@ class Engine:
     def _change_settings(self, event: ev.SettingsChanged, effects: list[Effect]) -> None:
         before = self.job
         self.job = event.job
-        if self.job.train != before.train:
+        if self.job.policy != before.policy:
             self._change_policy(event.methods, counts_updates(before), effects)
         effects.append(ev.ChangeSettings(event.job, event.changes))
 

@@ -311,7 +311,9 @@ class JobManager(WorkerHost):
             NotReady: if no job is running.
         """
         if self.controller is None or self.controller.engine.ended:
-            raise NotReady("no job is running")
+            raise NotReady(
+                "no job is running. To change one that has stopped or failed, use `paramserver resume` first"
+            )
         controller = as_training(self.controller)
         if controller.engine.is_scoring_result:
             raise NotReady("the job has finished training, and only scores its result")

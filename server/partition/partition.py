@@ -137,7 +137,7 @@ class Partition:
 
     def change_settings(self, change: ev.ChangeSettings, keeps_gradients: bool = False) -> None:
         """Continue with other settings. Another policy discards held gradients, unless `keeps_gradients` is set."""
-        keeps_gradients = keeps_gradients or change.job.train == self.job.train
+        keeps_gradients = keeps_gradients or change.job.policy == self.job.policy
         self.job = change.job
         if self.store is None:
             return

@@ -322,7 +322,7 @@ class StateDirectory:
             raise StateError(
                 f"state directory {self.path}: job {self._newest.job_id} was saved by {before} servers, "
                 f"but this server is one of {partitions}; nothing was deleted. Start the servers as before. Or start "
-                f"them with empty directories and repeat the `train` command: it continues from the copy in its run "
+                "them with empty directories and repeat the `train` command: it continues from the copy in its run "
                 "directory"
             )
 

@@ -25,7 +25,7 @@ _HARMLESS_NAMES = re.compile(
 
 
 def rewrite(path: Path, change: Callable[[Snapshot], Snapshot], check_changes: Callable[[Changed], None]) -> None:
-    """Change the snapshots of the last job in a state directory, once `check_changes` has accepted those of its log.
+    """Change the snapshots of the last job in a state directory. `check_changes` checks the settings in its log.
 
     Files that stay the same are not written. Each of the others is replaced atomically. So a killed call can be
     repeated, provided that `change` is idempotent.

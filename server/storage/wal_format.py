@@ -109,11 +109,6 @@ def commit_record(segment_id: bytes, durable: int) -> bytes:
     return b"".join(_frame(segment_id, durable, durable, b"", ()))
 
 
-def encode_frame(segment_id: bytes, frame: Frame) -> list[bytes | memoryview]:
-    """Return the pieces of a frame that was read. A damaged body is left out."""
-    return _frame(segment_id, frame.version, frame.durable, frame.head, (frame.values,) if frame.head else ())
-
-
 def frames(file: BinaryIO, segment_id: bytes) -> Iterator[Frame]:
     """Yield the frames of a segment one at a time, including those after damaged bytes.
 

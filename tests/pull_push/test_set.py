@@ -16,6 +16,11 @@ pytestmark = pytest.mark.ci
 
 SIZE, STEPS, CHANGED_AT, KILLED_AT = 3000, 12, 5, 8
 RATE, MOMENTUM = 0.125, 0.5
+GROUP_WITH_SCHEDULE = {
+    "schedule": "cosine",
+    "final_learning_rate": 0.1,
+    "groups": [{"tensors": ["w"], "learning_rate": 1}],
+}
 TARGET = np.random.default_rng(0).normal(size=SIZE)
 
 
@@ -73,13 +78,13 @@ def test_a_halved_rate_survives_a_killed_server_and_a_restarted_worker(
     assert not np.allclose(w, numpy_loop(CHANGED_AT + 1))
 
 
-def test_a_new_rate_repeats_no_step_and_stays_when_the_job_is_extended(address: str) -> None:
+def test_a_new_rate_or_a_key_of_another_mode_repeats_no_step_and_stays_when_the_job_is_extended(address: str) -> None:
     steps = []
     with connect(address, "plateau") as server, ps.Client(address) as client:
         for step in server.steps():
             steps.append(step)
             if step == 2:
-                changed = client.set("plateau", learning_rate=np.float32(0.5))
+                changed = client.set("plateau", learning_rate=np.float32(0.5), staleness=1)
             server.push(ONE)
     assert (steps, changed.version, changed.job.optimizer.learning_rate) == ([0, 1, 2, 3, 4], 2, 0.5)
     assert count(address, "plateau", steps=7) == ([5, 6], 2 + 5 * 0.5)
@@ -110,7 +115,8 @@ def test_a_new_limit_removes_the_oldest_rows_also_after_a_crash(cluster: Cluster
         ({}, {"learning_rate": 0.0}, "'optimizer.learning_rate' is 0.0"),
         ({}, {"learning_rate": [1]}, "must be a number or a name"),
         ({}, {"learning_rate": 0.5, "table_max_rows": 5}, "table_max_rows limits embedding tables, but this job has"),
-        ({"optimizer": "ftrl"}, {"learning_rate": 0.5}, "the state of ftrl holds terms of all steps at one rate"),
+        (GROUP_WITH_SCHEDULE, {"learning_rate": 0.5}, "would also change the schedule of groups"),
+        ({"optimizer": "ftrl"}, {"learning_rate": 0.5}, "the state of ftrl assumes a constant rate"),
     ],
 )
 def test_a_change_that_would_not_do_what_it_says_is_refused(
@@ -137,3 +143,12 @@ def test_a_program_that_ran_out_of_time_continues_with_more(address: str) -> Non
         connect(address, "late", max_seconds=0.001)
     count(address, "late", max_seconds=1000)
     assert total(address, "late") == 5
+
+
+def test_a_program_with_snapshots_keeps_them(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    running = Servers(cluster, 1, keep=True)
+    count(running.addresses, "kept")
+    count(running.addresses, "kept", steps=7, durability="none")
+    assert "job kept keeps durability = snapshot: without durability" in caplog.text
+    running.kill(0)
+    assert total(running.addresses, "kept") == 7

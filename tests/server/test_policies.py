@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+import paramserver as ps
+from paramserver.client.connection.updates import Update
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from tests.support.processes.cluster import Array, Cluster, Control, signal_family, until
@@ -98,3 +101,20 @@ def test_the_policy_of_a_running_job_is_set_from_the_command_line(cluster: Clust
     until(lambda: control.status().state == "stopped", "the end")
     status, said = cluster.run("cli", "set", "--server", control.address, "--mode", "async")
     assert (status, "no job is running" in said) == (2, True)
+
+
+@pytest.mark.long
+def test_the_result_records_a_changed_rate(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with ps.LocalCluster(workers=1) as local, ps.Client(local.address) as client:
+
+        def change_then_stop(update: Update) -> bool:
+            is_logged = "has changed this job" in caplog.text
+            if update.step and not is_logged:
+                client.set(learning_rate=0.001)
+            return is_logged
+
+        settings = {"steps": 10**6, "learning_rate": 0.01, "server": local.address, "run": tmp_path / "run"}
+        result = ps.train("linear_regression", "builtin:linear", progress=change_then_stop, **settings)
+    assert (result.job.optimizer.learning_rate, result.changes) == (0.01, {"learning_rate": 0.001})
+    assert json.loads((tmp_path / "run/result.json").read_text(encoding="utf-8"))["changes"] == result.changes
+    assert caplog.text.count("it runs with learning_rate = 0.001") == 1

@@ -21,8 +21,9 @@ import pytest
 import paramserver as ps
 from paramserver.tabular.models.linear import LinearRegression, LogisticRegression
 from paramserver.tabular.models.mlp import Mlp
-from paramserver.wire.job.schema import DataSection
-from paramserver.wire.transport.features import CORE_KEYS, PROTOCOL
+from paramserver.wire.job.schema import KEYS, DataSection
+from paramserver.wire.job.setting import EVERY_WORKER
+from paramserver.wire.transport.features import PROTOCOL
 from paramserver.worker.data.batch_order import select_shard_rows
 
 RECORD = Path(__file__).with_name("protocol_versions") / f"{PROTOCOL}.json"
@@ -59,7 +60,8 @@ JOBS: dict[str, tuple[str, dict[str, Any], int, dict[str, dict[str, Any]]]] = {
 def defaults() -> dict[str, Any]:
     """Return the defaults of the keys and options that every worker reads."""
     job = ps.Job.from_json('{"task": {"use": "any"}, "data": {"source": "any"}}')
-    keys = {key: attrgetter(key)(job) for key in CORE_KEYS if key not in ("task.use", "data.source")}
+    core_keys = [str(key) for key in KEYS if key.declared.reader is EVERY_WORKER]
+    keys = {key: attrgetter(key)(job) for key in core_keys if key not in ("task.use", "data.source")}
     options = {use: dataclasses.asdict(model()) for use, model in MODELS.items()}
     return dict(json.loads(json.dumps({"keys": keys, "options": options})))
 

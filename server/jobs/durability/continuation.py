@@ -44,6 +44,9 @@ def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
     parameters = snapshot.parameters
     is_time_extended = has_more_time(snapshot.job, job) and state is not None and state.cause == "time"
     if (job, job.project) != (snapshot.job, snapshot.job.project):
+        if "mode" in snapshot.changes:
+            # Keys that had no effect in the submitted mode may have one now.
+            check_can_continue(snapshot.current_job, job.with_changes(snapshot.changes))
         _check_length(snapshot, job)
         _check_local_steps(snapshot, job)
         snapshot = replace(snapshot, job=job)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.engine.placement import ranks
-from paramserver.server.jobs.job_list import Caller
+from paramserver.server.jobs.job_list import Caller, log_event
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.results import applied_steps
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
@@ -20,7 +20,7 @@ from paramserver.wire.job.identity import why_cannot_continue
 from paramserver.wire.job.length import has_more_time
 from paramserver.wire.job.program import check_parameters
 from paramserver.wire.job.program_section import PROGRAM
-from paramserver.wire.job.schema import MAX_STEPS, Job
+from paramserver.wire.job.schema import KEYS, MAX_STEPS, Job
 from paramserver.wire.security.ownership import KeyIdentity
 
 _NEW_NAME_ADVICE = "To start a new run, choose another name"
@@ -40,7 +40,7 @@ class ProgramJobs:
     Invariants:
         - A name identifies one run. No request of a program erases a result. Only a request with more steps,
           updates or time continues a job that is done, or that a user has stopped.
-        - Settings of operation change only while the job has no workers. Until then, a worker with others just joins.
+        - Operational settings change only while the job has no workers. Otherwise, a worker joins the job as it is.
         - Workers see the end of a job only when its result is saved.
     """
 
@@ -67,9 +67,13 @@ class ProgramJobs:
                 return await self._create(name, job, caller)
             record = self.record_of(name, caller.key)
             saved = await self._settings_of(record)
+            if job is not None:
+                job = _keeping_snapshots(saved, job)
             if job is not None and job != saved and self._should_continue_as(record, saved, job, caller):
                 await self._jobs.until_free()
                 await self._resume(record, job, caller)
+                if changed := [key.name for key in KEYS if job.value_of(key) != saved.value_of(key)]:
+                    log_event("job_changed", record, f"was continued with other values of {', '.join(changed)}", caller)
                 # A job that has converged stays as it is.
                 self._check_not_ended(record, job, finished_ok and _length(job) == _length(saved))
                 return record.job_id, job
@@ -267,6 +271,13 @@ class ProgramJobs:
         if controller is not None and (leaving_rank is None or self._jobs.programs.depart(controller, leaving_rank)):
             await self._jobs.queue.stop_running(controller, record, reason, caller)
         return self._end_of(record.job_id) is not None
+
+
+def _keeping_snapshots(saved: Job, job: Job) -> Job:
+    """Return the job with the saved durability if it asks for none, which would delete the job's snapshots."""
+    if job.server.durability != "none":
+        return job
+    return job.model_copy(update={"server": job.server.model_copy(update={"durability": saved.server.durability})})
 
 
 def _length(job: Job) -> int:

@@ -28,8 +28,8 @@ INDEX_GROWTH_BYTES = 16
 CHECK_EVERY_BYTES = 4_000_000
 
 ADVICE = (
-    "Continue on more servers, or limit the tables with server.table_max_rows. Changing that key starts a new job, "
-    "unless you use `paramserver set`; see docs/large-data.md#large-models"
+    "Continue on more servers, or limit the tables with server.table_max_rows. To keep the job's progress, set "
+    "the limit with `paramserver set`; see docs/large-data.md#large-models"
 )
 
 

@@ -80,11 +80,11 @@ def train(
             `print` and a debugger in its methods. By default, the model trains in this process, unless one worker for
             each core would save time. Ignored with `server`.
         servers: number of server processes that share the parameters; by default one, or as in the job. Ignored with
-            `server`, which knows its own number.
+            `server`.
         server: address of a running server, whose workers train the model after the jobs that it already has.
         run: directory for the snapshots and the results of the run. The same call with the same directory continues an
-            interrupted run, and returns the result of a finished one. With more `epochs` or `steps`, it trains further.
-            By default, or with False, the run leaves no files.
+            interrupted run, and returns the result of a finished one. With more `epochs`, `steps` or `max_seconds`, it
+            trains further. By default, or with False, the run leaves no files.
         base: directory that relative paths start from; by default the folder of the job file, or the working directory.
         progress: True shows the progress, as notebooks do by default, and False does not. A function, or a list of
             them, gets every update. If one returns True, the run stops, and `train` returns the result so far.

@@ -214,7 +214,7 @@ def set_settings(
         int | None, typer.Option(metavar="N", help="async, ssp: maximum age of a gradient in versions. 0: no limit.")
     ] = None,
 ) -> None:
-    """Change the learning rate, the limits of tables or the mode of the running job. The rest stays as it is."""
+    """Change the learning rate, embedding table limits or the mode of the running job. Other settings stay."""
     with open_job_client(job, server) as client:
         changed, version = client.set(
             learning_rate=learning_rate,

@@ -144,7 +144,8 @@ def simulate(
     The server's decisions are the real ones. In mode `sync`, the parameters are bit-identical to those of `train` with
     the same shards and optimizer. `result.timeline` says which worker computed when, and `plot` draws it.
 
-    Two defaults differ from `train`. All modes get the same optimizer, so linear models do not use `lbfgs` in `sync`.
+    Two defaults differ from `train`. All modes get the same optimizer, so even in `sync`, linear models do not use
+    `lbfgs`, and sparse models do not learn example by example.
     With `balance="processes"`, a slow worker keeps its shards, so `sync` waits for it as in the textbooks. With
     `balance="speed"`, the server moves them to faster workers, as it does in a real run.
 

@@ -121,16 +121,14 @@ def connect(
 
 
 def _open(calls: Calls, name: str, requested: Job, finished_ok: bool) -> tuple[str, Job]:
-    """Create or join a job, and return its id and its settings. Warn if it keeps other settings of operation."""
+    """Create or join a job, and return its id and its settings. Warn if it keeps other operational settings."""
     job_id, job = calls.open(name, requested, finished_ok)
     for key in KEYS:
         if key.declared.changes is OPERATION and (value := job.value_of(key)) != requested.value_of(key):
-            log.warning(
-                "job %s keeps %s = %s. Only its owner can change that, by connecting while no worker trains the job",
-                name,
-                key.name,
-                value,
-            )
+            why = "to change it, its owner must connect while no other worker is connected"
+            if requested.value_of(key) == "none":
+                why = "without durability, it would lose its snapshots"
+            log.warning("job %s keeps %s = %s: %s", name, key.name, value, why)
     return job_id, job
 
 

@@ -136,13 +136,14 @@ def choose_steps(sections: Sections, use: str, rows: int, is_replaced: bool) -> 
 
 
 def describe_method(sections: Sections, use: str, cause: str) -> str:
-    """Say which method trains a model instead of its default, and why. Empty if the user has named that method."""
+    """Say which method trains a model instead of its default, and why; empty if it is the default after all."""
     name = sections["optimizer"]["name"]
     if use in LINEAR_MODELS:
-        return (
-            f"{use} takes steps with {name} instead of running lbfgs, because of {cause}. It may stop short of the "
-            "minimum; if the loss is still falling at the end, train for more epochs"
-        )
+        note = f"{use} takes steps with {name} instead of running lbfgs, because of {cause}"
+        if cause in ("privacy", "start"):
+            # More epochs would spend the privacy budget, or undo what the earlier model has learnt.
+            return note
+        return f"{note}. It may stop short of the minimum; if the loss is still falling, train for more epochs"
     if sections["train"].get("local_update") == "difference":
         return ""
     return (
@@ -177,7 +178,7 @@ def _why_not_lbfgs(sections: Sections) -> str:
         return "start"
     if prefers_mini_batches(train.get("epochs")):
         return f"epochs={train['epochs']}"
-    # The default of these keys is that they are missing, so any value asks for steps.
+    # These keys are unset by default, so any value selects training on batches.
     for name, value in (
         ("batch_size", data.get("batch_size")),
         ("steps", train.get("steps")),
@@ -282,7 +283,7 @@ def _inherit_optimizer(sections: Sections, earlier: Job) -> str:
     train.setdefault("reduce", earlier.train.reduce)
     inherited = earlier.optimizer.model_dump(exclude_defaults=True) | {"name": earlier.optimizer.name}
     optimizer.update(inherited | optimizer)
-    return "start, whose model was trained in that way"
+    return "start, which names a model that was trained on batches"
 
 
 def _choose_ftrl_steps(sections: Sections, profile: DataProfile) -> None:

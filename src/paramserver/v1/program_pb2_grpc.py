@@ -64,9 +64,9 @@ class ProgramServiceServicer(object):
     """
 
     def OpenProgram(self, request, context):
-        """Creates the job with this name, or finds it, in one atomic decision. More steps or updates extend the job.
-        INVALID_ARGUMENT: the settings are invalid or differ from the job's, or the job has ended. NOT_FOUND: somebody else
-        has to create or extend the job first.
+        """Creates the job with this name, or finds it, in one atomic decision. More steps, updates or time extend the job.
+        INVALID_ARGUMENT: the settings are invalid or would change the job's result, or the job has ended. NOT_FOUND:
+        somebody else has to create or extend the job first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

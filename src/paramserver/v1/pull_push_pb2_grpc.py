@@ -63,8 +63,9 @@ class ParameterServiceServicer(object):
     """
 
     def Create(self, request, context):
-        """Creates the job, or checks that it exists with the same settings. More steps or updates extend it. The call waits
-        while another job is running. NOT_FOUND: the key may only join, and the job does not exist yet.
+        """Creates the job, or checks that it exists with the same settings, apart from operational ones. More steps, updates
+        or time extend it. The call waits while another job is running. NOT_FOUND: the key may only join, and the job does
+        not exist yet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -29,7 +29,7 @@ STATE_FORMAT = 5
 #: Converted data in the cache: its files, and the interpretation of cells. Entries of another format are not used.
 CACHE_FORMAT = 12
 
-#: Says what a saved model or a run directory is, and in which format, as in `{"kind": "model", "format": 1}`.
+#: Says what a saved model or a run directory is, and in which format, as in `{"kind": "model", "format": 2}`.
 FORMAT_FILE = "format.json"
 
 #: Marks a state directory, and has the key `format` too.

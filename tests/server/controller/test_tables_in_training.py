@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.models.embeddings import declared_tables
 from paramserver.models.loading.access import Access
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.export import removed_rows
@@ -17,6 +18,7 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.snapshots.snapshot import Snapshot, parse
 from paramserver.training.in_process.client import LocalStream
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import JobError
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import Table, initial_rows
@@ -27,6 +29,7 @@ from paramserver.worker.exchange.chunks import block_slices
 from paramserver.worker.exchange.server import MAX_PENDING_ROW_PULLS
 from tests.support.server.in_process import Training, at_once
 from tests.support.server.single_process import refusals
+from tests.support.workloads import sparse_tasks
 from tests.support.workloads.table_job import SHARDS, make_job
 
 
@@ -404,3 +407,17 @@ def test_initial_rows_are_refused_in_a_job_without_tables() -> None:
     hand = Handwritten(tables=[], rows=1)
     hand.begin([1], 1, 1)
     assert "but the job has no tables" in hand.controller.engine.reason
+
+
+def test_a_limit_cannot_be_set_if_the_model_has_computed_the_first_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    init = sparse_tasks.TwoTables.init
+
+    def with_first_rows(model: Any, rng: np.random.Generator, batch: Any) -> dict[str, np.ndarray]:
+        name, table = next(iter(declared_tables(model).items()))
+        return {**init(model, rng, batch), name: np.ones((3, table.dim))}
+
+    monkeypatch.setattr(sparse_tasks.TwoTables, "init", with_first_rows)
+    snapshot = Training(make_job("TwoTables"), access=Access.unrestricted()).finish(at_once).controller.snapshot()
+    restored = Training(snapshot, access=Access.unrestricted()).controller
+    with pytest.raises(JobError, match="the model initialises an embedding itself"):
+        restored.change_settings({"table_max_rows": 2})

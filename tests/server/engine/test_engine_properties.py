@@ -701,7 +701,7 @@ class EngineMachine(RuleBasedStateMachine):
         if really == 3 and not self.model.over:
             policy = policy._replace(backup_workers=min(policy.backup_workers, self.model.shards - 1))
             job = make_job(policy, self.model.shards, self.model.total)
-            if job.train != self.engine.job.train:
+            if job.policy != self.engine.job.policy:
                 self.model.switch(policy)
             changes = {"mode": job.train.mode}
             effects = self.feed(ev.SettingsChanged(job, changes, BUILT_IN))

@@ -127,6 +127,9 @@ IN_CONFORMANCE_TABLE = {"sites", "staleness", "max_delay", "staleness_scaling", 
 NEED_SEVERAL_RANKS = {"mode", "backup_workers", "weighted", "aggregate"}
 
 OPERATION_KEYS = [name for name, key in KEYWORDS.items() if key.declared.changes is OPERATION]
+PROGRAM_OPERATION_KEYS = [
+    name for name in OPERATION_KEYS if PROGRAM in KEYWORDS[name].declared.kinds and name != "servers"
+]
 OTHER_KEYS = [name for name in KEYWORDS if name not in OPERATION_KEYS]
 
 
@@ -279,12 +282,22 @@ def test_a_job_that_ran_out_of_time_continues_with_more(tmp_path: Path) -> None:
     assert (result.cause, result.theta_sha256) == ("steps", train(steps=2000).theta_sha256)
 
 
+def test_more_time_does_not_train_a_complete_job_again(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    for limit_s in (500, 1000):
+        train(run=tmp_path, durability="none", max_seconds=limit_s)
+    assert "is finished already" in caplog.text
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["max_seconds", "durability", "snapshot_every_s", "absent_s"])
+@pytest.mark.parametrize("name", PROGRAM_OPERATION_KEYS)
 def test_a_program_continues_with_another_value_of_a_key_of_operation(address: str, name: str) -> None:
     key, value = KEYWORDS[name], EXAMPLES[name].value
     expected = run_program(address, f"undisturbed-{name}")
-    run_program(address, f"continued-{name}", crashes_at=3)
+    first = {}
+    if name == "durability":
+        # A job that saves snapshots keeps doing so.
+        first, value = {name: value}, key.default
+    run_program(address, f"continued-{name}", crashes_at=3, **first)
     with ps.Client(address) as client:
         until(lambda: not client.status().workers, "the worker to leave")
         assert run_program(address, f"continued-{name}", **{name: value}) == expected

@@ -201,6 +201,6 @@ class LocalCluster:
 
 
 class OneJobCluster(LocalCluster):
-    """The processes of one run. The server refuses a second job, and each worker is only the process for that job."""
+    """The processes of one run. The server refuses a second job, and each worker runs only that job."""
 
     _is_for_one_job = True

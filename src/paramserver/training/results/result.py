@@ -76,6 +76,7 @@ class Result:
             seconds; `end` is infinite if the worker did not return.
         modes: each mode, keyed by the step at which this client first saw it: `{0: "sync", 120: "async"}` if the mode
             was changed after about 120 steps.
+        changes: the settings that `paramserver set` has changed, with their last values. `job` has the original ones.
         best: the validation of the parameters in `theta`, which says what epoch they come from; None without validation
             data.
         platforms: the workers' system, versions and floating-point behaviour; one entry unless these differ.
@@ -107,6 +108,7 @@ class Result:
     modes: dict[int, str] = field(default_factory=dict)
     platforms: list[str] = field(default_factory=list)
     unrepeatable: str = ""
+    changes: dict[str, Any] = field(default_factory=dict)
 
     @property
     def loss(self) -> float | None:
@@ -189,6 +191,7 @@ class Result:
             "theta_sha256": self.theta_sha256,
             "platforms": self.platforms,
             "unrepeatable": self.unrepeatable,
+            "changes": self.changes,
             "scaling": {"file": SCALING_FILE, "features": "(x - mean) / deviation"} if is_scaled else None,
             "run": None if self.run is None else str(self.run),
         }
@@ -260,7 +263,7 @@ def _read_summary(run: Path, job: Job) -> Result:
         read_trace((run / TRACE_FILE).read_text(encoding="utf-8")) if (run / TRACE_FILE).exists() else ([], [])
     )
     summary_fields = "status", "cause", "reason", "final_loss", "metrics", "steps", "seconds", "theta_sha256"
-    worker_fields = "gradient_counts", "bytes_exchanged", "platforms", "unrepeatable"
+    worker_fields = "gradient_counts", "bytes_exchanged", "platforms", "unrepeatable", "changes"
     return Result(
         **{name: summary[name] for name in (*summary_fields, *worker_fields)},
         job=job,

@@ -57,7 +57,7 @@ from paramserver.wire.errors import (
     Unreachable,
     failure,
 )
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import SETTABLE_KEYS, Job
 from paramserver.wire.logs import warn_once
 from paramserver.wire.tensors.layout import Array, theta_sha256
 
@@ -349,6 +349,17 @@ class TrainingAttempt:
             is_stored = theta.keys() == self._stored.keys() and all(theta[name] is self._stored[name] for name in theta)
             self._directory.finish(theta, result.summary(), result.timeline, result.deaths, self._tables, is_stored)
 
+    def _note_changes(self, view: View) -> None:
+        """Record and log the settings that `set` has changed, because the user's own job does not show them."""
+        if not view.status.job_json:
+            return
+        values = {name: view.setting(key.section, name, key.default) for name, key in SETTABLE_KEYS.items()}
+        changes = {name: value for name, value in values.items() if value != self._job.value_of(SETTABLE_KEYS[name])}
+        if changes and changes != self._result.changes:
+            listed = ", ".join(f"{name} = {value}" for name, value in changes.items())
+            log.warning("`paramserver set` has changed this job: it runs with %s", listed)
+        self._update_result(changes=changes)
+
     def _follow(
         self, client: Client | InProcessClient, updates: Iterator[Update], progress: Progress | None, ctrl_c: CtrlC
     ) -> Status:
@@ -377,6 +388,7 @@ class TrainingAttempt:
             self._update_result(platforms=platforms, unrepeatable=status.unrepeatable)
             # Keep the maximum, because the status no longer counts the bytes of workers that have left.
             self._update_result(bytes_exchanged=max(result.bytes_exchanged, status.bytes_received + status.bytes_sent))
+            self._note_changes(View(status))
             mode = View(status).mode
             previous_mode = list(result.modes.values())[-1]
             if mode and mode != previous_mode:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from paramserver.models.loading.file_versions import with_versions
-from paramserver.training.directory.files import runs_of
+from paramserver.training.directory.files import result_entry, runs_of
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import RunIdentity, read_origin
 from paramserver.training.results.result import Result
@@ -147,7 +147,8 @@ def is_finished(path: Path, job: Job) -> bool:
     with suppress(OSError, ValueError, RequestError):
         saved = Job.from_dict(dict(read_origin(path).identity.job))
         is_as_long = all(saved.value_of(key) == job.value_of(key) for key in KEYS if key.declared.changes is LENGTH)
-        return is_as_long and not has_more_time(saved, job) and RunDirectory.is_done(path)
+        gets_more_time = has_more_time(saved, job) and result_entry(path, "cause") == "time"
+        return is_as_long and not gets_more_time and RunDirectory.is_done(path)
     return False
 
 

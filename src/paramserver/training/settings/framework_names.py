@@ -9,8 +9,14 @@ from paramserver.wire.errors import JobError
 from paramserver.wire.job.keywords import KEYWORDS, add_keywords
 from paramserver.wire.job.setting import MODULE
 
-#: Advice for common arguments that concern the model or the data, and that `train` does not have.
+#: Advice for common arguments that `train` does not have. Advice that suits programs too is in `wire.job.keywords`.
 FAMILIAR_NAMES = {
+    **dict.fromkeys(
+        ("iterations", "n_iterations", "num_iterations", "n_iter", "max_iter"),
+        "use steps, the number of updates, or epochs, the passes over the data",
+    ),
+    "patience": "use early_stopping, the number of validations in a row without a better score",
+    "partitions": "use servers",
     "C": "use alpha=0.5 / C, so that C=1 is alpha=0.5",
     "sample_weight": "give the weights of the rows as in train(model, (X, y, weights)), or weight='column'",
     "metrics": "the scores that suit the model are always computed, and your own model can have a method metrics",

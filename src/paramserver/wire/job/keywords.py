@@ -23,14 +23,8 @@ _FAMILIAR_NAMES = {
     **dict.fromkeys(("betas", "b1", "b2"), "use beta1 and beta2"),
     "random_state": "use seed",
     **dict.fromkeys(("n_jobs", "world_size"), "use workers, the number of worker processes"),
-    **dict.fromkeys(
-        ("iterations", "n_iterations", "num_iterations", "n_iter", "max_iter"),
-        "use steps, the number of updates, or epochs, the passes over the data",
-    ),
-    "patience": "use early_stopping, the number of validations in a row without a better score",
     "compression": "use push and pull",
     "pushes": "use updates",
-    "partitions": "use servers",
     **{option: use_example("train.aggregate", method) for option, method in OPTIONS_OF_EXAMPLES.items()},
 }
 
@@ -105,7 +99,7 @@ def _put(sections: Sections, key: Key, value: Any, kind: Kind) -> None:
         return
     value = to_job_value(value)
     reason = key.declared.why_refused(kind)
-    # A default is harmless, unless it is the program that decides, as with `batch_size=256`.
+    # Allow a default value, except in a program, where even `batch_size=256` would be ignored.
     if reason and (kind is PROGRAM or value != key.default):
         raise JobError(f"{keyword_of(key)} {reason}")
     annotation = SECTIONS[key.section].model_fields[key.name].annotation if key.section in SECTIONS else None

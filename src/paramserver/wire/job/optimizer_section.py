@@ -101,7 +101,7 @@ else:
 
 
 def record_of(name: Any) -> OptimizerRecord:
-    """Return the record of an optimizer. Any other value than a built-in name has no options and no defaults."""
+    """Return the record of an optimizer. Any other name has no options and no defaults."""
     return OPTIMIZERS.get(str(name), _CUSTOM_OPTIMIZER)
 
 

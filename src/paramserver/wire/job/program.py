@@ -18,7 +18,7 @@ from paramserver.wire.tensors.layout import Layout
 #: Keys that follow from other arguments of a program, and the advice for a user who sets them.
 _DERIVED_KEYS = {
     ("data", "shards"): "use workers, the number of ranks",
-    ("server", "servers"): "leave it out, because the servers know their number",
+    ("server", "servers"): "leave it out, because the number follows from the addresses",
 }
 
 

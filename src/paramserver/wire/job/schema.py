@@ -463,7 +463,7 @@ class StopSection(SettingsSection):
 class ServerSection(SettingsSection):
     """Durability, and how the server treats its workers."""
 
-    #: Number of servers to start, which share θ. Servers that are already running use their own number. See
+    #: Number of servers to start. They share θ. Ignored if the servers are already running. See
     #: docs/machines.md#several-servers.
     servers: int = setting(
         1,
@@ -492,7 +492,11 @@ class ServerSection(SettingsSection):
     #: Deal out shards by the measured speed of each worker and its link, or only by its number of processes.
     #: See docs/choosing.md#slow-workers.
     balance: Literal["speed", "processes"] = setting(
-        "speed", OPERATION, JOB | ALL_METHODS, SERVER, why_not=_NO_DEADLINE
+        "speed",
+        OPERATION,
+        JOB | ALL_METHODS,
+        SERVER,
+        why_not={PROGRAM: "does not apply, because each rank has one shard: leave it out"},
     )
     #: Maximum number of rows in an embedding table; the least recently updated are dropped. 0: no limit.
     table_max_rows: int = setting(0, RESULT, JOB | PROGRAM | ALL_METHODS, SERVER, can_set=True, ge=0)
@@ -580,7 +584,7 @@ class OnlineSection(Section):
     """
 
     epochs: int = Field(ge=1, le=10**9)
-    #: With more rows, the job takes only as many epochs as fit into this number of examples, at least one; 0: no limit.
+    #: Limit on epochs times rows, although the job takes at least one epoch; 0: no limit.
     max_examples: int = Field(default=0, ge=0)
     #: The target number of rows between two exchanges, over all shards.
     rows_per_exchange: int = Field(default=1, ge=1)
@@ -654,7 +658,7 @@ class Job(Section):
 
     @property
     def kinds(self) -> Kind:
-        """The kind of the job, and its methods. A job names a module like any other model, so both have `MODEL`."""
+        """The kind of the job, and its methods. A module also counts as `MODEL`, because a job only names it."""
         kinds = PROGRAM if self.program is not None else SCRIPT if self.is_script else MODEL
         for method, is_used in (
             (PRIVATE, self.privacy is not None),
@@ -672,6 +676,12 @@ class Job(Section):
     def has_effect(self, key: Key) -> bool:
         """Return whether a key has an effect in the job's mode."""
         return key.declared.has_effect(self.train.mode, self.train.weighted)
+
+    @property
+    def policy(self) -> dict[str, Any]:
+        """The mode, and the keys that `set` can change and that have an effect in it."""
+        keys = (key for key in SETTABLE_KEYS.values() if key.section == "train" and self.has_effect(key))
+        return {key.name: self.value_of(key) for key in keys}
 
     def with_changes(self, changes: Changed) -> Job:
         """Return the job with the values that `paramserver set` has given it; the job itself if there are none.

@@ -1,9 +1,10 @@
 """Declares a key of a job: what it changes, and which kinds of job, modes and processes use it.
 
-These rules follow from the declarations, so no other module lists keys:
+These rules follow from the declarations:
 
 - A job refuses a key of another kind of job. See `Job`.
-- A key of another mode, or one with its default, never decides which method trains a model. See `tabular.solvers`.
+- A model gives up its default method for a key that the method does not support, unless the key has its default or
+  belongs to another mode. See `tabular.solvers`.
 - A job can continue unless a key differs that changes the result. See `identity`.
 - `paramserver set` changes the keys that declare `can_set`. See `Job.with_changes`.
 - A worker gets only jobs whose keys it implements. See `wire.transport.features`.
@@ -46,7 +47,8 @@ class Kind(Flag):
     #: Differential privacy.
     PRIVATE = auto()
     LBFGS = auto()
-    #: The default method of the sparse models, which learns example by example.
+    #: The default method of the sparse models, which learns example by example. A user who asks for it by name can
+    #: still combine it with any key of the server.
     ONLINE = auto()
 
 
@@ -57,6 +59,7 @@ class Reader(Enum):
     SERVER = auto()
     #: The workers of jobs that set the key. It is an optional feature of a worker.
     WORKER = auto()
+    #: All workers, including those in other languages. Adding such a key changes the protocol.
     EVERY_WORKER = auto()
 
 
@@ -74,12 +77,12 @@ OUTSIDE_SYNC = MODES[1:]
 
 _DEFAULT_REASONS = {
     MODEL: "does not apply to a job with a model: leave it out",
-    MODULE: "is for tables, but here the data reach the model as they are: leave it out, and prepare the data before, "
-    "or in a Dataset",
+    MODULE: "is for tables, but this model gets its data unchanged: leave it out, and preprocess the data first or in "
+    "a Dataset",
     PROGRAM: "needs a model or data, but here your program computes the gradients: do this in your loop",
     SCRIPT: "does not apply to a script, which has its own loop: leave it out",
-    PRIVATE: "ε does not cover it",
-    LBFGS: "it needs the exact loss and gradient of all rows, and stops by itself",
+    PRIVATE: "a private job does not support it",
+    LBFGS: "lbfgs needs the exact loss and gradient of all rows, and stops by itself",
     ONLINE: "the model takes these steps itself",
 }
 

@@ -1,7 +1,7 @@
 """The optional features of workers.
 
 A worker names its features in `Join.features`. It gets no job that needs a feature it lacks, since it would silently
-compute the wrong gradients or skip validation. Each key declares whether workers read it, so a
+compute the wrong gradients or skip validation. Each key that is declared with `WORKER` is a feature, so a
 worker cannot ignore a key that was added after it was written.
 """
 
@@ -11,16 +11,13 @@ from typing import get_args
 
 from paramserver.wire.job.schema import KEYS, SECTIONS, Job, Key
 from paramserver.wire.job.section import is_custom
-from paramserver.wire.job.setting import EVERY_WORKER, WORKER
+from paramserver.wire.job.setting import WORKER
 
 # `Join` states the protocol together with the features.
 from paramserver.wire.versions import PROTOCOL as PROTOCOL
 
 #: Needed if the model declares embedding tables. There is no job key for it.
 TABLES = "tables"
-
-#: The keys that every worker must implement.
-CORE_KEYS = tuple(str(key) for key in KEYS if key.declared.reader is EVERY_WORKER)
 
 _OPTIONAL_KEYS = [key for key in KEYS if key.declared.reader is WORKER]
 

@@ -75,6 +75,13 @@ def test_a_switched_policy_is_kept_when_the_job_is_extended() -> None:
     assert (run.job.train.mode, run.job.train.steps, run.engine.total_steps) == ("async", 6, 6)
 
 
+def test_a_key_of_another_mode_counts_once_the_job_is_switched_to_that_mode() -> None:
+    job, other = make_job(), make_job(train={"staleness": 50})
+    assert continued_snapshot(beginning(job), other).job == other
+    with pytest.raises(RequestError, match=r"train\.staleness is 50, not 3"):
+        continued_snapshot(replace(beginning(job), changes={"mode": "ssp"}), other)
+
+
 def saved(path: Path, *snapshots: Snapshot) -> str:
     directory = StateDirectory(path)
     for snapshot in snapshots:
