@@ -218,7 +218,8 @@ class StateDirectory:
         """Keep the last parameters of the job that is being replaced."""
         with self._writing:
             newest = self._intact[-1] if self._intact else None
-            if newest is None or not self._versions.get(newest):
+            # A job without updates can start again, unless that would undo a `set`.
+            if newest is None or not (self._versions.get(newest) or _has_changes(newest)):
                 return
             folder = self.path / FINISHED_FOLDER
             try:
@@ -538,6 +539,13 @@ def _make(path: Path) -> None:
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     for directory in missing:
         disk.sync_folder(directory.parent)
+
+
+def _has_changes(file: Path) -> bool:
+    """Return whether a client had changed the settings of a snapshot's job; False if the file is damaged."""
+    with suppress(StateError):
+        return bool(read_metadata(file)["changes"])
+    return False
 
 
 def _new_tag(job_id: str, serial: int, before: str = "") -> str:

@@ -152,3 +152,15 @@ def test_a_program_with_snapshots_keeps_them(cluster: Cluster, caplog: pytest.Lo
     assert "job kept keeps durability = snapshot: without durability" in caplog.text
     running.kill(0)
     assert total(running.addresses, "kept") == 7
+
+
+def test_a_rate_that_is_set_before_the_first_update_survives_another_job(address: str) -> None:
+    with ps.Client(address) as client:
+        with pytest.raises(Crash), connect(address, "early") as server:  # noqa: PT012
+            next(server.steps())
+            client.set("early", learning_rate=0.5)
+            raise Crash
+        client.stop()
+        count(address, "between")
+        client.resume(None, "early")
+    assert count(address, "early") == ([0, 1, 2, 3, 4], 2.5)

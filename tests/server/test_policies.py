@@ -12,6 +12,7 @@ import pytest
 
 import paramserver as ps
 from paramserver.client.connection.updates import Update
+from paramserver.snapshots.files import newest_snapshots
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from tests.support.processes.cluster import Array, Cluster, Control, signal_family, until
@@ -104,7 +105,9 @@ def test_the_policy_of_a_running_job_is_set_from_the_command_line(cluster: Clust
 
 
 @pytest.mark.long
-def test_the_result_records_a_changed_rate(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_result_and_the_copy_of_the_state_record_a_changed_rate(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     with ps.LocalCluster(workers=1) as local, ps.Client(local.address) as client:
 
         def change_then_stop(update: Update) -> bool:
@@ -113,8 +116,16 @@ def test_the_result_records_a_changed_rate(tmp_path: Path, caplog: pytest.LogCap
                 client.set(learning_rate=0.001)
             return is_logged
 
-        settings = {"steps": 10**6, "learning_rate": 0.01, "server": local.address, "run": tmp_path / "run"}
-        result = ps.train("linear_regression", "builtin:linear", progress=change_then_stop, **settings)
+        # This model is too large for the budget of copies in so short a run.
+        settings = {
+            "hidden": [2000],
+            "steps": 10**6,
+            "learning_rate": 0.01,
+            "server": local.address,
+            "run": tmp_path / "run",
+        }
+        result = ps.train("mlp", "builtin:digits", progress=change_then_stop, **settings)
     assert (result.job.optimizer.learning_rate, result.changes) == (0.01, {"learning_rate": 0.001})
     assert json.loads((tmp_path / "run/result.json").read_text(encoding="utf-8"))["changes"] == result.changes
+    assert newest_snapshots(tmp_path / "run/state")[0].changes == result.changes
     assert caplog.text.count("it runs with learning_rate = 0.001") == 1

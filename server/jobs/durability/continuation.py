@@ -89,9 +89,10 @@ def check_can_continue(saved: Job, job: Job) -> None:
     # The client has compared the content of the files, and may have written objects of its program to new ones.
     ignored = {FILE_PREFIX + name for name in job.versions} | (_keys_with_files(saved) & _keys_with_files(job))
     if differing := why_cannot_continue(saved, job, ignored):
+        place = "run directory" if job.program is None else "name"
         raise RequestError(
             f"the job differs from the saved one: {'; '.join(differing)}. To continue, set these keys as they were; to "
-            "train another job, choose a new run directory"
+            f"train another job, choose a new {place}"
         )
 
 

@@ -229,7 +229,7 @@ def array_signatures(arrays: Mapping[str, Array]) -> set[tuple[str, str, tuple[i
 
 
 def read_metadata(file: Path) -> dict[str, Any]:
-    """Return the job, its id and the engine's state in a snapshot, as JSON, without reading or checking its arrays.
+    """Return the job, its id, its changes and the engine's state as JSON, without reading the snapshot's arrays.
 
     Raises:
         StateError: if the file is damaged.
@@ -237,7 +237,7 @@ def read_metadata(file: Path) -> dict[str, Any]:
     try:
         with safe_open(file, "numpy") as opened:
             record = json.loads(opened.metadata()["snapshot"])
-        return {key: record[key] for key in ("job_id", "job", "engine")}
+        return {key: record[key] for key in ("job_id", "job", "changes", "engine")}
     except (OSError, SafetensorError, *_PARSE_ERRORS) as error:
         raise StateError(f"{file} cannot be read: {error}") from None
 

@@ -16,6 +16,7 @@ from paramserver.wire.job.keywords import KEYWORDS
 from paramserver.wire.job.program import program_job
 from paramserver.wire.job.schema import KEYS, SETTABLE_KEYS, Job, Key, TrainSection
 from paramserver.wire.job.setting import JOB, RESULT, WORKER, declarations, setting
+from paramserver.wire.tensors import embeddings
 from paramserver.wire.transport import features
 
 
@@ -33,6 +34,7 @@ NEW_KEY = Key("train", "clip_value", 0.0, declarations(NewTrain)["clip_value"])
 @pytest.fixture
 def _with_new_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schema, "KEYS", (*KEYS, NEW_KEY))
+    monkeypatch.setattr(embeddings, "KEYS", schema.KEYS)
     monkeypatch.setitem(KEYWORDS, "clip_value", NEW_KEY)
 
 
@@ -66,13 +68,20 @@ def test_a_new_key_of_workers_is_a_feature() -> None:
     [
         ({"privacy": {"noise": 1.0}}, "cannot be combined with privacy"),
         ({"optimizer": {"name": "lbfgs"}}, "cannot be combined with optimizer.name = 'lbfgs'"),
-        ({"online": {"epochs": 1}}, "cannot be combined with the local steps"),
         ({"script": {}}, "does not apply to a script"),
     ],
 )
 def test_a_new_key_is_refused_wherever_it_is_not_declared(sections: dict[str, Any], told: str) -> None:
     with pytest.raises(JobError, match=f"train.clip_value = 1.0 {told}"):
         new_job(**sections)
+
+
+@pytest.mark.usefixtures("_with_new_key")
+def test_a_model_that_takes_its_own_local_steps_refuses_a_new_key_of_workers() -> None:
+    embeddings.check_job(new_job(), ["t"])
+    job = new_job(train={"clip_value": 1.0, "local_update": "difference", "local_learning_rate": 0.1})
+    with pytest.raises(JobError, match=r"train\.clip_value = 1\.0 cannot be combined with the local steps"):
+        embeddings.check_job(job, ["t"])
 
 
 @pytest.mark.usefixtures("_with_new_key")

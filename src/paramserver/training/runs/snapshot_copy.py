@@ -98,6 +98,8 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
         self._status = Status()
         #: Version and state of the job at the last copy.
         self._last_copied_state = (0, "")
+        #: The job's settings in the first status, or else at the last copy.
+        self._known_settings = ""
         self._has_warned = False
         self._thread: threading.Thread | None = None
         #: The call in progress, or the most recent one.
@@ -136,6 +138,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
         if status.lacks_state and not self._status.lacks_state and newest_snapshots(self._state):
             raise JobLost(status.reason)
         self._status = status
+        self._known_settings = self._known_settings or status.job_json
         self._budget.observe(status)
         if self._thread is None or not self._thread.is_alive():
             self._copy_if_due()
@@ -175,10 +178,13 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
     def _copy_if_due(self) -> None:
         status = self._status
         now = time.monotonic()
-        is_new = (
-            status.version and status.state != "failed" and (status.version, status.state) != self._last_copied_state
-        )
-        if is_new and self._budget.is_due(status, now):
+        if not status.version or status.state == "failed":
+            return
+        is_new = (status.version, status.state) != self._last_copied_state
+        # Ignore the budget after a `set`, because continuing from an older copy would undo it.
+        has_new_settings = bool(status.job_json) and status.job_json != self._known_settings
+        if has_new_settings or (is_new and self._budget.is_due(status, now)):
+            self._known_settings = status.job_json
             self._budget.begin(status, now)
             self._last_copied_state = status.version, status.state
             self._thread = threading.Thread(

@@ -658,15 +658,12 @@ class Job(Section):
 
     @property
     def kinds(self) -> Kind:
-        """The kind of the job, and its methods. A module also counts as `MODEL`, because a job only names it."""
+        """The kind of the job, and its methods. Only the model itself can tell `MODULE` and `ONLINE`."""
         kinds = PROGRAM if self.program is not None else SCRIPT if self.is_script else MODEL
-        for method, is_used in (
-            (PRIVATE, self.privacy is not None),
-            (LBFGS, self.optimizer.uses_line_search),
-            (ONLINE, self.online is not None),
-        ):
-            if is_used:
-                kinds |= method
+        if self.privacy is not None:
+            kinds |= PRIVATE
+        if self.optimizer.uses_line_search:
+            kinds |= LBFGS
         return kinds
 
     def value_of(self, key: Key) -> Any:
@@ -1000,14 +997,11 @@ def _check_keys(job: Job, kind: Kind) -> None:
             continue
         elif kind is PRIVATE:
             raise ValueError(f"{given} cannot be combined with privacy: {reason}. Leave out {key}")
-        elif kind is LBFGS:
+        else:
             raise ValueError(
                 f"{given} cannot be combined with optimizer.name = {job.optimizer.name!r}: {reason}. "
                 f"Leave out {key.name}"
             )
-        elif key.declared.reader is not SERVER:
-            # The server treats the changes of such a model like any gradient, so it can still apply its own keys.
-            raise ValueError(f"{given} cannot be combined with the local steps of {job.task.use}: {reason}")
 
 
 def _check_program(job: Job) -> None:

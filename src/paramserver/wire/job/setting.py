@@ -47,8 +47,8 @@ class Kind(Flag):
     #: Differential privacy.
     PRIVATE = auto()
     LBFGS = auto()
-    #: The default method of the sparse models, which learns example by example. A user who asks for it by name can
-    #: still combine it with any key of the server.
+    #: Local steps of a model with tables, which learns example by example. It is the default of the sparse models. A
+    #: user who asks for it by name can still combine it with any key of the server.
     ONLINE = auto()
 
 

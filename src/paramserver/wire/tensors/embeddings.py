@@ -18,8 +18,9 @@ from numpy.typing import NDArray
 from paramserver.system.mapped_files import Content, expect_random_reads, is_large, is_mapped, row_blocks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, RequestError, TensorError
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import KEYS, Job
 from paramserver.wire.job.section import is_custom
+from paramserver.wire.job.setting import ONLINE, SERVER
 from paramserver.wire.tensors.layout import MAX_NAME, Array
 from paramserver.wire.tensors.tensor_file import TensorSpec, view_tensors
 
@@ -168,6 +169,13 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
             raise JobError(
                 f"{option} cannot be combined with a model that has tables, such as embeddings with sparse=True; see "
                 "docs/job-file.md#embedding-tables"
+            )
+    for key in KEYS if train.uses_local_steps else ():
+        # The model's `learn` replaces the worker's own steps. The server can still apply any of its keys.
+        reason = "" if key.declared.reader is SERVER else key.declared.why_refused(ONLINE)
+        if reason and job.has_effect(key) and (value := job.value_of(key)) != key.default:
+            raise JobError(
+                f"{key} = {value!r} cannot be combined with the local steps of a model with tables: {reason}"
             )
     if averaged := optimizer.averaged(tables):
         name = min(averaged)
