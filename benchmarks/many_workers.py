@@ -33,7 +33,7 @@ class Crowd:
     """
 
     def __init__(self, workers: int, has_sites: bool = False, mode: str = "sync") -> None:
-        data: dict[str, object] = {"source": "simulated", "shards": workers}
+        data: dict[str, object] = {"source": "simulated", "shards": workers, "batch_of": "shard"}
         if has_sites:
             data |= {"sites": workers, "shards": 2 * workers, "validation": "simulated"}
         server = {"durability": "none"}

@@ -75,7 +75,7 @@ def test_a_job_resumes_after_a_stop_and_after_every_extension(cluster: Cluster, 
     with Client(servers.coordinator.address, DEADLINE_S) as client:
         client.submit(job, "j")
         until(lambda: client.status().version > 2, "a few steps")
-        with pytest.raises(RequestError, match=r"train\.steps = 99 is shorter"):
+        with pytest.raises(RequestError, match=r"train\.steps is 99, not 100"):
             client.resume(job_of(folder, 99, count), "j")
         with pytest.raises(RequestError, match=r"differs from the saved one: optimizer\.name"):
             client.resume(job_of(folder, 100, count, optimizer={"name": "sgd"}), "j")

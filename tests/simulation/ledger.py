@@ -212,6 +212,9 @@ class GradientComputation:
     def divides_validation(self) -> bool:
         return bool(options_of(self.job).get("divided"))
 
+    def needs_all_rows(self, _shard: int) -> bool:
+        return False
+
     def site_digests(self) -> tuple[str, str]:
         """Return digests that put the sites in the order of their numbers."""
         return str(self.site), str(self.site)

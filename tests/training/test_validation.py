@@ -156,7 +156,7 @@ def test_tables_are_validated_and_kept_too(tmp_path: Path) -> None:
         (tmp_path / f"{name}.csv").write_text("\n".join(["user,item,stars", *lines]))
     tables = {
         "task": {"use": "matrix_factorization", "options": {"rank": 4}},
-        "data": {"source": "train.csv", "hash": ["user", "item"], "batch_size": 40},
+        "data": {"source": "train.csv", "hash": ["user", "item"], "batch_size": 40, "batch_of": "shard"},
         "train": {"epochs": 20},
         "optimizer": {"name": "adam", "learning_rate": 0.1},
     }

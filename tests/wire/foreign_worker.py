@@ -28,7 +28,7 @@ MASK = 2**64 - 1
 #: The keys of a job that this worker needs. Those with their defaults are not sent.
 DEFAULTS = {
     "task": {"options": {}},
-    "data": {"shards": 4, "batch_size": 256, "batch_of": "shard", "standardize": False},
+    "data": {"shards": 4, "batch_size": 256, "batch_of": "step", "standardize": False},
     "train": {"seed": 0, "dtype": "float32"},
 }
 

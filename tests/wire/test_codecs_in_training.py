@@ -19,7 +19,7 @@ def job(folder: Path, wire: dict[str, Any], task: str = "softmax_regression", **
     np.savez(folder / "data.npz", x=x, y=np.argmax(x[:, :4] + 0.1 * rng.normal(size=(ROWS, 4)), axis=1))
     return {
         "task": {"use": task},
-        "data": {"source": "data.npz", "shards": 4, "batch_size": 10},
+        "data": {"source": "data.npz", "shards": 4, "batch_size": 10, "batch_of": "shard"},
         "train": {"steps": 30, **train},
         "optimizer": {"learning_rate": 0.2},
         "wire": wire,

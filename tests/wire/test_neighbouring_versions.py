@@ -36,9 +36,11 @@ def next_version(folder: Path) -> list[str]:
     job = folder / "paramserver/wire/job/schema.py"
     text = job.read_text(encoding="utf-8")
     for section in ("Server", "Train", "Data"):
-        before = re.search(rf"class {section}Section\(Section\):\n.*?\n(?=    \w+:|    #:)", text, re.DOTALL)
+        before = re.search(rf"class {section}Section\(SettingsSection\):\n.*?\n(?=    \w+:|    #:)", text, re.DOTALL)
         assert before is not None
-        text = text.replace(before[0], f"{before[0]}    keep_something: int = 5\n")
+        text = text.replace(
+            before[0], f"{before[0]}    new_{section.lower()}_key: int = setting(5, RESULT, JOB, SERVER)\n"
+        )
     job.write_text(text, encoding="utf-8")
     protos = {folder / file.relative_to(PROTOS): file.read_text(encoding="utf-8") for file in FILES}
     for message in ("Join", "Welcome", "JobStarted", "SubmitRequest", "OpenProgramRequest", "StatusResponse", "Push"):

@@ -123,7 +123,7 @@ def test_a_header_that_is_costly_to_parse_is_refused_cheaply(snapshot: Snapshot)
         (record | {"validations": [{}] * 10**5}, "100,000 validations"),
         (record | {"engine": record["engine"] | {"shards": [{}] * 10**5}}, "Field required"),
         (record | {"job": record["job"] | {"server": {"servers": 1024}}}, "for 1024 servers"),
-        (record | {"train": dict.fromkeys(map(str, range(50_000)), 0)}, "50,000 values are wrong"),
+        (record | {"changes": dict.fromkeys(map(str, range(50_000)), 0)}, "cannot change while a job runs"),
     ):
         chunk = as_chunk(costly, arrays)
         tracemalloc.start()

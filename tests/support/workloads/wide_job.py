@@ -25,7 +25,7 @@ class Wide:
 def make_job(**tables: Any) -> dict[str, Any]:
     job = {
         "task": {"use": f"{__name__}:Wide"},
-        "data": {"source": "builtin:linear", "shards": 2, "batch_size": 8},
+        "data": {"source": "builtin:linear", "shards": 2, "batch_size": 8, "batch_of": "shard"},
         "train": {"steps": 6, "dtype": "float32"},
         "optimizer": {"name": "sgd", "learning_rate": 0.1, "momentum": 0.9},
     }

@@ -224,7 +224,9 @@ def test_advice_and_settings_for_tables_do_not_apply_to_datasets_and_ids() -> No
     np.testing.assert_array_equal(result.predict(IMAGES), result.predict(Rows()))
     settings: dict[str, Any]
     for settings in ({"standardize": True}, {"ignore": ["1"]}, {"missing": "mean"}):
-        with pytest.raises(ps.RequestError, match=f"{min(settings)} is for tables, but here the data reach"):
+        with pytest.raises(
+            ps.RequestError, match=f"{min(settings)} is for tables, but this model gets its data unchanged"
+        ):
             ps.train(network(), Rows(), loss=LOSS, workers=0, **settings)
 
     ids = RNG.integers(0, 5000, (100, 2))

@@ -170,19 +170,24 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
                 f"{option} cannot be combined with a model that has tables, such as embeddings with sparse=True; see "
                 "docs/job-file.md#embedding-tables"
             )
-    for key in KEYS if train.uses_local_steps else ():
-        # The model's `learn` replaces the worker's own steps. The server can still apply any of its keys.
-        reason = "" if key.declared.reader is SERVER else key.declared.why_refused(ONLINE)
-        if reason and job.has_effect(key) and (value := job.value_of(key)) != key.default:
-            raise JobError(
-                f"{key} = {value!r} cannot be combined with the local steps of a model with tables: {reason}"
-            )
+    if train.uses_local_steps:
+        _check_online(job)
     if averaged := optimizer.averaged(tables):
         name = min(averaged)
         raise JobError(
             f"optimizer.groups: a group with average = true matches {name!r}, but the rows of a table cannot be "
             "averaged: name only tensors in this group"
         )
+
+
+def _check_online(job: Job) -> None:
+    """Refuse keys of workers that a model's `learn` method would bypass. The server can still apply its own keys."""
+    for key in KEYS:
+        reason = "" if key.declared.reader is SERVER else key.declared.why_refused(ONLINE)
+        if reason and job.has_effect(key) and (value := job.value_of(key)) != key.default:
+            raise JobError(
+                f"{key} = {value!r} cannot be combined with the local steps of a model with tables: {reason}"
+            )
 
 
 def tables_to_proto(tables: Mapping[str, Table]) -> list[pb.Table]:
