@@ -259,8 +259,10 @@ def _as_program(job: Job, has_ranks: bool, rng: Random, focus: Focus) -> Job:
     if job.train.weighted:
         updates = shape.updates - rng.randrange(shape.shards)
         settings |= {"steps": None, "updates": updates, "weighted": rng.choice(focus.weighted)}
-        size = Shape(program_job({"ledger": (1,)}, tables, shape.shards, has_ranks, settings)).layout.size
-    return program_job({"ledger": (size,)}, tables, shape.shards, has_ranks, settings)
+        size = Shape(
+            program_job({"ledger": (1,)}, tables, shape.shards, has_ranks, settings, job.server.servers)
+        ).layout.size
+    return program_job({"ledger": (size,)}, tables, shape.shards, has_ranks, settings, job.server.servers)
 
 
 def draw_job(rng: Random, focus: Focus, sites: int, number: int, durability: str, partitions: int) -> Job:

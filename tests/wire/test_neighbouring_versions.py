@@ -24,7 +24,7 @@ SUBMIT = """
 import json, sys
 import paramserver as ps
 from paramserver.wire.job.schema import ServerSection
-assert ServerSection().keep_something == 5
+assert ServerSection().new_server_key == 5
 client = ps.Client(sys.argv[1])
 print(client.submit(ps.Job.from_dict(json.loads(sys.argv[2])), "j"))
 """
