@@ -16,6 +16,8 @@ from paramserver.wire.transport.framing import Data
 
 T = TypeVar("T")
 
+_SHORTEST_PAUSE_S = 1e-6
+
 
 class TimeSlice:
     """Throttles a key: after using over `TIME_SLICE_S` in one loop iteration, it pauses for 10% of the time used."""
@@ -26,7 +28,9 @@ class TimeSlice:
     @property
     def pause_s(self) -> float:
         """Seconds until the key's next turn; negative if it may work now."""
-        return self._paused_until - time.monotonic()
+        pause_s = self._paused_until - time.monotonic()
+        # On a busy machine, the pause can pass before the event loop has given anybody else a turn.
+        return max(pause_s, _SHORTEST_PAUSE_S) if self._used_s > TIME_SLICE_S else pause_s
 
     def run(self, work: Callable[[Any], T], argument: Any) -> T:
         """Call a function, and count its time."""

@@ -46,6 +46,20 @@ def test_calls_that_are_ready_together_take_turns_with_others_and_can_be_cancell
     assert steps == ["slow", "other"] * 3
 
 
+def test_a_pause_lasts_until_others_have_had_a_turn_even_if_the_process_was_delayed() -> None:
+    steps, own = Steps(), TimeSlice()
+
+    async def scenario() -> None:
+        own.run(steps.slow, "slow")
+        # The operating system runs another process for longer than the pause.
+        time.sleep(own.pause_s + TIME_SLICE_S)
+        assert own.pause_s > 0
+        await asyncio.sleep(0)
+        assert own.pause_s < 0
+
+    asyncio.run(scenario())
+
+
 def test_a_channel_pauses_between_slow_messages_and_loses_none() -> None:
     steps, messages = Steps(), [b"a", b"b", bytes(1 << 20), b"c"]
 
