@@ -58,7 +58,7 @@ def run_locally(job: Job, workers: int, transport: str = "auto") -> tuple[list[P
         ):
             cluster.wait_for_workers(client)
             client.submit(job)
-            updates = list(client.watch(cluster.check))
+            updates = list(client.watch(check=cluster.check))
     status = updates[-1].status
     if status.state == "failed":
         raise JobFailed(status.reason)

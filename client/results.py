@@ -19,7 +19,7 @@ from pathlib import Path
 from stat import S_ISREG
 from typing import NamedTuple
 
-from paramserver.client.connection.client import ControlClient
+from paramserver.client.connection.internal import InternalClient
 from paramserver.models.files.returned_files import ReturnedFiles, Summary, is_returnable, stream_files
 from paramserver.system.temporary import remove_abandoned
 from paramserver.wire.errors import Busy, NotSaved, ParamserverError, ProtocolError, RequestError
@@ -62,7 +62,7 @@ def _only_folder_of(run: Path, job_id: str) -> Path | None:
     return folders[0] if len(folders) == 1 else None
 
 
-def send_earlier_results(client: ControlClient, job_id: str, project: str, run: Path, continue_from: str) -> None:
+def send_earlier_results(client: InternalClient, job_id: str, project: str, run: Path, continue_from: str) -> None:
     """Send the files in a job's folder to the server, so that the script finds them as it would on this machine.
 
     Args:
@@ -90,7 +90,7 @@ def send_earlier_results(client: ControlClient, job_id: str, project: str, run: 
         ) from None
 
 
-def unfetched_results(client: ControlClient, job_id: str) -> Summary | None:
+def unfetched_results(client: InternalClient, job_id: str) -> Summary | None:
     """Describe the files that a job has returned and its owner has not fetched; None if there are none."""
     # A malformed stream could never be fetched, and deleted files need no protection either.
     with suppress(ProtocolError, RequestError):
@@ -100,7 +100,7 @@ def unfetched_results(client: ControlClient, job_id: str) -> Summary | None:
     return None
 
 
-def fetch_into_run(client: ControlClient, job_id: str, run: Path, unless_fetched: bool = False) -> Fetched | None:
+def fetch_into_run(client: InternalClient, job_id: str, run: Path, unless_fetched: bool = False) -> Fetched | None:
     """Write the files of a job to its folder in a run directory; None if there are none.
 
     Raises:
@@ -124,7 +124,7 @@ def fetch_into_run(client: ControlClient, job_id: str, run: Path, unless_fetched
     return fetched
 
 
-def fetch_into_empty_folder(client: ControlClient, job_id: str, folder: Path) -> Fetched | None:
+def fetch_into_empty_folder(client: InternalClient, job_id: str, folder: Path) -> Fetched | None:
     """Write the files of a job to a new or empty folder; None if there are none. Raises as `fetch_into_run`."""
 
     def check_folder(_summary: Summary) -> Path:
@@ -142,7 +142,7 @@ def fetch_into_empty_folder(client: ControlClient, job_id: str, folder: Path) ->
 
 
 def _fetch(
-    client: ControlClient, job_id: str, folder_for: Callable[[Summary], Path], unless_fetched: bool
+    client: InternalClient, job_id: str, folder_for: Callable[[Summary], Path], unless_fetched: bool
 ) -> Fetched | None:
     def write(files: ReturnedFiles) -> Fetched | None:
         if files.summary is None or not files.summary.files:

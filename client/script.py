@@ -17,7 +17,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.client.connection.client import FINAL_STATES, ControlClient
+from paramserver.client.connection.client import FINAL_STATES
+from paramserver.client.connection.internal import InternalClient
 from paramserver.client.results import fetch_into_run, send_earlier_results, unfetched_results
 from paramserver.models.files.archive import unpack
 from paramserver.models.files.returned_files import is_returnable
@@ -93,7 +94,7 @@ def default_run(file: str, arguments: Sequence[str], name: str = "") -> Path:
 
 
 def run_script(
-    client: ControlClient, job: Job, run: Path, *, detach: bool = False, has_own_worker: bool = False
+    client: InternalClient, job: Job, run: Path, *, detach: bool = False, has_own_worker: bool = False
 ) -> None:
     """Submit a script unless it is waiting or running, show its output until it ends, and fetch its files into `run`.
 
@@ -134,23 +135,23 @@ def run_script(
         is_stopped = not joins_running_job and (has_own_worker or not isinstance(error, Terminated))
         if is_stopped:
             with suppress(ParamserverError):
-                client.stop("interrupted", interrupt=True)
+                client.stop(reason="interrupted", interrupt=True)
         error.add_note("the same command continues from the saved state" if is_stopped else "the job continues")
         raise
     _finish(client, job, run, reply, last_error)
 
 
-def _submit(client: ControlClient, job: Job, job_id: str, run: Path, is_active: bool = False) -> None:
+def _submit(client: InternalClient, job: Job, job_id: str, run: Path, is_active: bool = False) -> None:
     """Submit a job with its project and, unless it is waiting or running already, with its earlier files."""
     assert job.script is not None
     client.send_files(job, job_id)
     if job.archive and not is_active:
         send_earlier_results(client, job_id, unpack(job.archive).version, run, job.script.continue_from)
     # The project has been sent.
-    client.submit(job.with_archive(job.project, b""), job_id, name=job.script.name)
+    client.submit(job.with_archive(job.project, b""), job_id=job_id, name=job.script.name)
 
 
-def _fetch_undelivered(client: ControlClient, job: Job, run: Path, earlier: pb.JobSummary) -> bool:
+def _fetch_undelivered(client: InternalClient, job: Job, run: Path, earlier: pb.JobSummary) -> bool:
     """Fetch the files of the job's last attempt before the next one replaces them. Return whether no run is needed."""
     if (unfetched := unfetched_results(client, earlier.job_id)) is None:
         return False
@@ -167,7 +168,7 @@ def _fetch_undelivered(client: ControlClient, job: Job, run: Path, earlier: pb.J
     return False
 
 
-def _finish(client: ControlClient, job: Job, run: Path, end: pb.ReadOutputResponse, last_error: str) -> None:
+def _finish(client: InternalClient, job: Job, run: Path, end: pb.ReadOutputResponse, last_error: str) -> None:
     """Fetch the files of a job that has ended, say where they are, and raise unless it is done."""
     state = enum_name(pb.JobState, end.job.state)
     reason = printable(end.job.reason)
@@ -201,13 +202,13 @@ def _earlier_file_hint(run: Path, error: str) -> str:
     )
 
 
-def _look_up(client: ControlClient, job_id: str) -> pb.ReadOutputResponse | None:
+def _look_up(client: InternalClient, job_id: str) -> pb.ReadOutputResponse | None:
     with suppress(JobLost):
         return client.output(job_id)
     return None
 
 
-def _choose_id(client: ControlClient, job: Job) -> str:
+def _choose_id(client: InternalClient, job: Job) -> str:
     """Return the command's job id, or a versioned id if that job is waiting or running with different files."""
     archive = unpack(job.archive)
     command_id = script_job_id(job, client.address)
@@ -229,7 +230,7 @@ def _choose_id(client: ControlClient, job: Job) -> str:
     return versioned_id
 
 
-def _follow(client: ControlClient, job: Job, job_id: str, run: Path, after: int) -> tuple[pb.ReadOutputResponse, str]:
+def _follow(client: InternalClient, job: Job, job_id: str, run: Path, after: int) -> tuple[pb.ReadOutputResponse, str]:
     """Show the output of a job. Return the reply that says how it has ended, and the end of its stderr."""
     has_waited = False
     stderr = ""

@@ -230,12 +230,12 @@ def add_services(
     rpc.add_FileServiceServicer_to_server(files, server)  # type: ignore[no-untyped-call]
     rpc.add_BackupServiceServicer_to_server(backup_service.BackupService(jobs), server)  # type: ignore[no-untyped-call]
     if not isinstance(jobs, Follower):
-        rpc.add_ControlServiceServicer_to_server(ControlService(jobs), server)  # type: ignore[no-untyped-call]
+        programs = ProgramJobs(jobs)
+        rpc.add_ControlServiceServicer_to_server(ControlService(jobs, programs), server)  # type: ignore[no-untyped-call]
         rpc.add_ScriptServiceServicer_to_server(script.ScriptService(jobs), server)  # type: ignore[no-untyped-call]
         rpc.add_KeyServiceServicer_to_server(KeyService(keys), server)  # type: ignore[no-untyped-call]
         rpc.add_WorkerServiceServicer_to_server(worker_service.WorkerService(jobs), server)  # type: ignore[no-untyped-call]
-        programs = ProgramJobs(jobs)
-        rpc.add_ProgramServiceServicer_to_server(program_service.ProgramService(jobs, programs), server)  # type: ignore[no-untyped-call]
+        rpc.add_ProgramServiceServicer_to_server(program_service.ProgramService(programs), server)  # type: ignore[no-untyped-call]
         add_ParameterServiceServicer_to_server(unary.ParameterService(jobs, programs), server)  # type: ignore[no-untyped-call]
         modules = (
             unary,

@@ -7,7 +7,6 @@ code.
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass
 from functools import cache, cached_property, partial
 
 import numpy as np
@@ -31,6 +30,7 @@ from paramserver.wire.tensors.layout import Array
 from paramserver.worker.arithmetic import describe_platform
 from paramserver.worker.data.job_data import JobData
 from paramserver.worker.data.row_digests import Digests
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.first_parameters import first_parameters
 from paramserver.worker.scoring import RowRequest, ScoringPass, Split
 from paramserver.worker.steps.denominators import check_additive, last_denominator
@@ -38,26 +38,6 @@ from paramserver.worker.steps.full_batch import mean_over_blocks
 from paramserver.worker.steps.local_steps import local_steps
 from paramserver.worker.steps.online_learning import OnlineLearning
 from paramserver.worker.steps.private import private_gradient
-
-
-@dataclass(frozen=True, slots=True)
-class Gradient:
-    """Mean loss and mean gradient over `samples` examples."""
-
-    loss: float
-    arrays: dict[str, Array]
-    samples: int
-    #: The number by which the loss was divided, see `Push.denominator`; None if the loss is a mean over the examples.
-    denominator: float | None = None
-    #: The tensors are already in the buffer for the push, times `scale`. `arrays` holds only table rows.
-    is_packed: bool = False
-    #: The table rows have been through `DistinctKeys.gather` already.
-    is_gathered: bool = False
-
-    @property
-    def scale(self) -> float:
-        """The factor that turns the arrays into the sums that are pushed."""
-        return self.denominator or self.samples
 
 
 def shard_gradient(

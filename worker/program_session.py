@@ -15,10 +15,10 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import Keys
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.arithmetic import describe_platform
-from paramserver.worker.compute import Gradient
 from paramserver.worker.exchange.buffers import Buffer
 from paramserver.worker.exchange.embedding_rows import DistinctKeys, pull_rows
 from paramserver.worker.exchange.exchange import Exchange
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.exchange.initial import send_initial
 from paramserver.worker.exchange.server import WorkAbandoned
 from paramserver.worker.exchange.servers import Servers

@@ -75,7 +75,14 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
     request = pb.ReadFilesRequest(job_id=job_id)
     if not (data := _call(server, lambda service: join_archive_chunks(service.ReadFiles(request)))):
         raise RequestError(f"the server does not have the files of job {job_id}: submit the job again")
-    project = unpack(data)
+    return install_project(job_id, unpack(data), base, server if job.is_script else None)
+
+
+def install_project(job_id: str, project: Archive, base: Path, returns_to: Server | None = None) -> Path:
+    """Write a project to the folder of a job, and return that; see `open_project`.
+
+    `returns_to` is the server of a script, which has the files that the script has returned before.
+    """
     try:
         folder = _claim_folder(job_id)
         kept = {name for name in _written_files(folder) if (folder / name).resolve().is_relative_to(folder)}
@@ -88,11 +95,11 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
         write_text(folder.with_name("given.json"), json.dumps({"kept": [*kept], "project": project.version}))
         for name in _stat_files(folder).keys() - kept:
             (folder / name).unlink()
-        restored = _restore_returned(server, job_id, folder, project.version) if job.is_script else []
+        restored = _restore_returned(returns_to, job_id, folder, project.version) if returns_to else []
         written = _stat_files(folder)
         _write_missing(project, folder)
         _link(base.resolve(), folder)
-        if job.is_script:
+        if returns_to:
             _copy_small_files(folder)
         input_files = {name: version for name, version in _stat_files(folder).items() if name not in written}
         missing = {name: why for name, why in project.stayed.items() if not os.path.exists(folder / name)}

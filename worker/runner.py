@@ -14,8 +14,9 @@ from typing import Any, TypeVar
 from paramserver.models.loading.access import Access
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
-from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.compute import GradientComputation, shard_gradient
 from paramserver.worker.data.reading_monitor import ReadingMonitor
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.exchange.servers import gather_all
 from paramserver.worker.heartbeats import Heartbeats
 

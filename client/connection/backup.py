@@ -6,7 +6,7 @@ import os
 from functools import partial
 from pathlib import Path
 
-from paramserver.client.connection.retry import RetryPolicy, open_channel
+from paramserver.client.connection.retry import RetryPolicy, open_channel, wait_for_address
 from paramserver.snapshots.transfer import FileReceiver
 from paramserver.system.disk import sync_folder
 from paramserver.system.file_writer import FileWriter, NamedFile
@@ -18,7 +18,6 @@ from paramserver.wire.errors import ProtocolError, RequestError, StateError
 from paramserver.wire.security.backup_key import add_key, is_transferable
 from paramserver.wire.security.keys import KEY_VARIABLE, own_key, run_key_for
 from paramserver.wire.security.named_keys import signer_of
-from paramserver.wire.transport.address import addresses_of
 
 
 def back_up(server: str, target: Path, timeout_s: float) -> bool:
@@ -30,7 +29,7 @@ def back_up(server: str, target: Path, timeout_s: float) -> bool:
     """
     if os.path.lexists(target):
         raise RequestError(f"{target} exists already: name a new folder for each backup")
-    address = addresses_of(server)[0]
+    address = wait_for_address(server, timeout_s)
     key = own_key(address)
     # Leave out a local run's key: restoring the backup must never make it the user's key.
     with_key = key is not None and not run_key_for(address)

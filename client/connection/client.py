@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import logging
 import threading
-import time
 import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, suppress
 from contextvars import copy_context
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeVar, cast
+from typing import Any, NamedTuple, Self
 
 import grpc
 
@@ -24,12 +23,12 @@ from paramserver.client.connection.retry import (
     open_channel,
     start_receive_meter,
     stream_replies,
+    wait_for_address,
 )
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.connection.updates import Update, as_update
 from paramserver.client.project import with_project
-from paramserver.models.files.archive import archive_chunks, join_archive_chunks
-from paramserver.models.files.returned_files import ReturnedFiles, send_stream
+from paramserver.models.files.archive import archive_chunks
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.snapshots.repartition import repartition
@@ -59,11 +58,6 @@ from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of, check_name, port_of
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
-
-#: Pause between attempts to read the address of a server.
-_POLL_INTERVAL_S = 0.1
 
 #: `watch` opens a new stream after this time without an update, to find out whether the server is still up.
 _WATCH_IDLE_TIMEOUT_S = 60.0
@@ -97,7 +91,7 @@ class SettingsChange(NamedTuple):
 
 
 class ControlClient:
-    """The calls of a server's `ControlService`, with retries. `paramserver.Client` documents the arguments.
+    """The public calls of a server's `ControlService`, with retries. `paramserver.Client` documents the arguments.
 
     This class knows nothing about models or data: it submits a job as it is, and returns parameters as the server holds
     them. `paramserver.Client` adds the defaults of a model, the units of the data, and scoring.
@@ -115,7 +109,7 @@ class ControlClient:
         self._check = check
         self._server = address
         #: The address of the last connection.
-        self.address = _wait_for_address(address, timeout_s, check)
+        self.address = wait_for_address(address, timeout_s, check)
         self._timeout_s = timeout_s
         #: Whether the address is known to be right: the server has answered, or a job was submitted to it earlier.
         self._is_known = False
@@ -142,11 +136,6 @@ class ControlClient:
         closer.start()
         closer.join(_CLOSE_TIMEOUT_S)
 
-    def check(self) -> None:
-        """Call this client's `check` callback, if it has one."""
-        if self._check is not None:
-            self._check()
-
     def close(self) -> None:
         """Close the connection. Running calls end."""
         self._channel.close()
@@ -172,20 +161,25 @@ class ControlClient:
         self._connect()
         old.close()
 
-    def submit(self, job: Job, job_id: str | None = None, *, name: str = "") -> str:
+    def submit(self, job: Job | str | Path, *, name: str = "", job_id: str | None = None) -> str:
         """Submit a job and return its id. It starts when the jobs before it have ended, even if this client is gone.
 
         With `paramserver.Client`, keys that you have not set get the same defaults as in `train`.
 
         Args:
-            job_id: by default a random one. Submitting the same id again does not start a second job.
+            job: a `Job`, or the path of a job file.
             name: by default that of the model, with a number if that is taken. You can use the name of a job of yours
                 again once it has ended.
+            job_id: by default a random one. Submitting the same id again does not start a second job.
 
         Raises:
-            RequestError: if the server rejects the job.
+            RequestError: if the file is invalid, or the server rejects the job.
             Busy: if too many jobs are waiting.
         """
+        if isinstance(job, str | Path):
+            job = Job.from_toml(Path(job))
+        elif not isinstance(job, Job):
+            raise RequestError(f"job is {job!r:.80}, but must be the path of a job file, or a Job from Job.from_dict")
         job_id = job_id or new_job_id()
         job = self._prepare(job, job_id)
         request = pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), name=name, user=user_and_host())
@@ -201,18 +195,18 @@ class ControlClient:
             raise
         return self._job_id
 
-    def resume(self, job: Job | None, job_id: str, state: Path | None = None, *, name: str = "") -> bool:
+    def resume(self, job: str, *, settings: Job | None = None, state: Path | None = None, name: str = "") -> bool:
         """Make the server continue a job that was submitted earlier. All further calls refer to that job.
 
-        A job that is waiting, running or done stays as it is, unless `job` is longer. A stopped or failed job trains
-        again, after the jobs that are waiting. If the server has lost the job or has only an earlier state of it, the
-        client uploads the newest snapshot in `state`. You can repeat the call safely.
+        A job that is waiting, running or done stays as it is, unless you make it longer. A stopped or failed job
+        trains again, after the jobs that are waiting. If the server has lost the job or has only an earlier state of
+        it, the client uploads the newest snapshot in `state`. You can repeat the call safely.
 
         Args:
-            job: the job as it was submitted. It may be longer, have other operational settings, and its files may
-                have other names and versions. None: the job as the server has saved it.
-            job_id: its id or its name.
-            state: the folder `state` of a run directory, with the snapshots of a local run or a `SnapshotCopier`.
+            job: its name or id.
+            settings: the job as it was submitted. It may be longer, have other operational settings, and its files may
+                have other names and versions. By default, the job continues as the server has saved it.
+            state: the folder `state` of a run directory, which has snapshots. It needs `settings`.
             name: as in `submit`, if the server has lost the job.
 
         Returns:
@@ -222,12 +216,13 @@ class ControlClient:
             RequestError: if the job is shorter or otherwise different, or the server rejects it or the snapshot.
             Busy: if too many jobs are waiting.
         """
+        job_id = _checked(job)
         snapshots = []
         job_json = ""
-        if job is not None:
-            job = self._prepare(job, job_id, self.absent_s)
+        if settings is not None:
+            settings = self._prepare(settings, job_id, self.absent_s)
             snapshots = [] if state is None else newest_snapshots(state)
-            job_json = job.to_json()
+            job_json = settings.to_json()
         first = pb.ResumeRequest(
             job=pb.SubmitRequest(job_id=job_id, job_json=job_json, name=name, user=user_and_host()),
             finished_steps=snapshots[0].finished_steps if snapshots else None,
@@ -245,7 +240,7 @@ class ControlClient:
         # Set before the call: after an interrupted call, `stop` must not end another client's job.
         before = (self._job_id, self._sent)
         self._job_id = job_id
-        self._sent = {} if job is None else {job_id: job}
+        self._sent = {} if settings is None else {job_id: settings}
         self._key_name = own_name(self.address)
         try:
             return self._retry(self.absent_s).call(attempt)
@@ -281,9 +276,9 @@ class ControlClient:
             log.warning(
                 "servers = %d is ignored: the job uses the %d running at %s", job.server.servers, count, self.address
             )
-        return self.send_files(job, job_id, absent_s)
+        return self._send_files(job, job_id, absent_s)
 
-    def send_files(self, job: Job, job_id: str, absent_s: float | None = None) -> Job:
+    def _send_files(self, job: Job, job_id: str, absent_s: float | None = None) -> Job:
         """Upload the job's project files, and return the job with a reference to them."""
         if not job.archive and not job.is_script:
             job = with_project(job) if self.sends_files else job.with_archive("", b"")
@@ -298,55 +293,13 @@ class ControlClient:
                 log.warning("%s", error)
         return job
 
-    def read_project(self, job: str) -> bytes:
-        """Return the ZIP archive of the files that were sent with a job; empty if there are none."""
-        return self._read_files(pb.ReadFilesRequest(job_id=job), join_archive_chunks)
-
-    def read_results(self, job: str, read: Callable[[ReturnedFiles], T], unless_fetched: bool = False) -> T:
-        """Pass the files that a job has returned to `read`, which is called again if the connection breaks.
-
-        With `unless_fetched`, there are no files if `mark_fetched` was called for them.
-        """
-        request = pb.ReadFilesRequest(job_id=job, returned=True, unless_fetched=unless_fetched)
-        return self._read_files(request, lambda replies: read(ReturnedFiles(reply.payload for reply in replies)))
-
-    def _read_files(self, request: pb.ReadFilesRequest, read: Callable[[Iterator[pb.ReadFilesResponse]], T]) -> T:
-        retry = self._retry(self.absent_s)
-
-        def replies() -> Generator[pb.ReadFilesResponse]:
-            for reply in stream_replies(self._files.ReadFiles(request), retry.left_s, self.address):
-                retry.answered()
-                self._check_owner(request.job_id, reply.key)
-                yield reply
-
-        def attempt(_left_s: float) -> T:
-            with closing(replies()) as stream:
-                return read(stream)
-
-        return retry.call(attempt)
-
-    def send_earlier_results(self, job_id: str, chunks: Callable[[], Iterator[bytes]]) -> None:
-        """Send back the files that a job has returned, for its next attempt. Call `send_files` first."""
-        first = pb.WriteResultsRequest(job_id=job_id, is_earlier=True)
-        limit_unsent(port_of(self.address))
-        self._retry(self.absent_s).call(lambda _: send_stream(self._files.WriteResults, first, chunks()))
-
-    def mark_fetched(self, job: str) -> None:
-        """Tell the server that the files that a job has returned are on this machine's disk."""
-        request = pb.MarkFetchedRequest(job_id=job)
-        self._retry().call(lambda left_s: self._files.MarkFetched(request, timeout=left_s))
-
-    def read_snapshot(self, job_id: str) -> Any:
-        """Return a gRPC call that streams a snapshot of a job, for `SnapshotCopier`. It is not retried."""
-        return self._control.ReadSnapshot(pb.ReadSnapshotRequest(job_id=job_id))
-
     def status(self, job: str = "") -> Status:
         """Return the state of the server and of a job, by default the current one. Without any job, `job_id` is empty.
 
         Raises:
             JobFailed: if the server does not know the job with this name or id, or no longer has its parameters.
         """
-        return self._status(job, self._retry())
+        return self._status(_checked(job), self._retry())
 
     def _status(self, job_id: str, retry: RetryPolicy) -> Status:
         request = pb.StatusRequest(job_id=job_id)
@@ -388,17 +341,17 @@ class ControlClient:
         """Return the finished jobs of the server, then its current job, then the waiting ones in their order."""
         return [*map(JobSummary, self._ask("ListJobs", pb.ListJobsRequest()).jobs)]
 
-    def keeps_results(self) -> bool:
-        """Return whether the server keeps results after the next job has started, which needs `serve --state`."""
-        return bool(self._ask("ListJobs", pb.ListJobsRequest()).keeps_results)
-
     def follow(self, job: str) -> None:
         """Make all further calls refer to a job that was submitted earlier, by its name or its id."""
-        self._job_id = job
+        self._job_id = _checked(job)
         self._is_known = True
 
-    def watch(self, check: Callable[[], None] | None = None) -> Iterator[Update]:
-        """Yield the progress of the job from its time in the queue to its end. The last update has the final state.
+    def _chosen(self, job: str) -> str:
+        """Return the job that a call refers to: the named one, or else this client's. Empty means the current job."""
+        return _checked(job) or self._job_id
+
+    def watch(self, job: str = "", *, check: Callable[[], None] | None = None) -> Iterator[Update]:
+        """Yield the progress of a job from its time in the queue to its end. The last update has the final state.
 
         Every point of the history is yielded once and in order, even if the server restarts.
 
@@ -409,6 +362,7 @@ class ControlClient:
             NotReady: if no job was submitted.
             JobLost: if the server no longer has the job.
         """
+        job = self._chosen(job)
         check = check or self._check
         retry = self._retry(self.absent_s, check)
         job_id = ""
@@ -419,7 +373,7 @@ class ControlClient:
         while True:
             has_answered = has_ended = False
             try:
-                request = pb.WatchRequest(after_step=step, after_validation=validated, job_id=job_id or self._job_id)
+                request = pb.WatchRequest(after_step=step, after_validation=validated, job_id=job_id or job)
                 call = self._control.Watch(request)
                 for reply in stream_replies(
                     call, min(retry.timeout_s if job_id else retry.left_s, _WATCH_IDLE_TIMEOUT_S), self.address
@@ -427,7 +381,7 @@ class ControlClient:
                     retry.answered(self.absent_s)
                     has_answered = True
                     make_printable(reply)
-                    self._check_owner(self._job_id, reply.status.key)
+                    self._check_owner(job, reply.status.key)
                     job_id = job_id or reply.status.job_id
                     if reply.status.job_id != job_id:
                         raise JobLost(f"the server at {self.address} came back without job {job_id}")
@@ -463,20 +417,23 @@ class ControlClient:
                     # The server no longer accepts the key of this client. The job continues.
                     raise Unreachable(str(error)) from None
 
-    def pull(self, best: bool = False) -> tuple[dict[str, Array], int]:
+    def pull(self, job: str = "", *, best: bool = False) -> tuple[dict[str, Array], int]:
         """Return the parameters by name and their version; with `best`, those with the best validation score."""
-        pulled, _ = self._pull(self._job_id, best)
+        pulled, _ = self._pull(pb.PullRequest(job_id=self._chosen(job), best=best))
         return pulled.theta, pulled.version
 
-    def _pull(self, job_id: str, best: bool, path: Path | None = None) -> tuple[Pulled, Status]:
-        """Return the parameters as the server holds them, and a status of their job; for `path` see `assemble`."""
+    def _pull(self, request: pb.PullRequest, path: Path | None = None) -> tuple[Pulled, Status | None]:
+        """Return the parameters as the server holds them, and a status of their job; for `path` see `assemble`.
+
+        There is no status for a program or for selected rows, because these need no conversion.
+        """
         retry = self._retry(self.absent_s)
-        request = pb.PullRequest(job_id=job_id, best=best)
         pulled = retry.call(lambda _: self._pull_once(request, retry, path))
-        job_id = pulled.job_id
+        if pulled.is_program or request.HasField("selection"):
+            return pulled, None
         # Prefer the cached status: a server without a state directory forgets a job as soon as the next one starts.
-        is_known = self._last_status.job_id == job_id and self._last_status.HasField("stats")
-        status = self._last_status if is_known else self._status(job_id, retry)
+        is_known = self._last_status.job_id == pulled.job_id and self._last_status.HasField("stats")
+        status = self._last_status if is_known else self._status(pulled.job_id, retry)
         warn_of_other_key(status, self.address)
         if status.state == "waiting":
             raise NotReady(f"job {status.name} was resumed, and is waiting for its turn")
@@ -489,7 +446,6 @@ class ControlClient:
         in progress. To resume the job later, pass its original settings. The changes stay in effect.
 
         Args:
-            job: its name or id; by default the job of this client, or else the current job.
             settings: `learning_rate`, `table_max_rows`, `table_max_age`, `mode`, `backup_workers`, `staleness` or
                 `max_delay`. See docs/job-file.md#changing-settings.
 
@@ -502,21 +458,21 @@ class ControlClient:
         for name, value in values.items():
             if not isinstance(value, str | int | float):
                 raise RequestError(f"{name} is {value!r:.80}, but must be a number or a name")
-        request = pb.SetRequest(changes_json=json.dumps(values), job_id=job or self._job_id, user=user_and_host())
+        request = pb.SetRequest(changes_json=json.dumps(values), job_id=self._chosen(job), user=user_and_host())
         response = self._call("Set", request)
         return SettingsChange(Job.from_json(response.job_json), response.version)
 
-    def checkpoint(self) -> Checkpoint:
-        """Make the server write a snapshot of the job now, and return when it is on disk.
+    def checkpoint(self, job: str = "") -> Checkpoint:
+        """Make the server write a snapshot of the running job now, and return when it is on disk.
 
         Raises:
             NotReady: if the parameters are not initialised yet.
             RequestError: if the job has no snapshots, or the server cannot write the snapshot.
         """
-        reply = self._call("Snapshot", pb.SnapshotRequest(job_id=self._job_id))
+        reply = self._call("Snapshot", pb.SnapshotRequest(job_id=self._chosen(job)))
         return Checkpoint(reply.version, reply.theta_sha256, reply.file)
 
-    def timeline(self) -> tuple[list[Span], list[Death]]:
+    def timeline(self, job: str = "") -> tuple[list[Span], list[Death]]:
         """Return which worker computed when (the latest 20,000 steps, by end time), and which workers were dead.
 
         A span has the fields `worker`, `shard`, `step`, `start` and `end` (in seconds), and `lost`.
@@ -524,7 +480,7 @@ class ControlClient:
         Raises:
             NotReady: if no job was submitted.
         """
-        request = pb.TimelineRequest(job_id=self._job_id)
+        request = pb.TimelineRequest(job_id=self._chosen(job))
         reply = self._retry(self.absent_s).call(lambda _: self._control.Timeline(request))
         names = reply.workers
         spans = [
@@ -532,52 +488,21 @@ class ControlClient:
         ]
         return spans, [Death(each.worker, each.start, each.end) for each in reply.deaths]
 
-    def output(self, job: str = "", after: int = 0, all: bool = False) -> pb.ReadOutputResponse:
-        """Return the oldest pieces of a job's output with numbers above `after`. Ask again until there are none.
-
-        With `all`, this includes every process of a script, not only the main one.
-
-        Raises:
-            NotReady: if no job was submitted.
-            JobLost: if the server does not know the job.
-        """
-        request = pb.ReadOutputRequest(job_id=job or self._job_id, after=after, all=all)
-        reply: pb.ReadOutputResponse = self._ask("ReadOutput", request, self.absent_s)
-        self._check_owner(request.job_id, reply.job.key)
-        return reply
-
-    def overview(self, max_spans: int, max_points: int) -> tuple[Status, pb.TimelineResponse]:
-        """Return the status without the dataset statistics, and the newest spans and the loss curve of its job.
-
-        This costs the server little, so you can call it every second. The timeline is empty if there is no job.
-        """
-        status = self._ask("Status", pb.StatusRequest(without_data=True))
-        request = pb.TimelineRequest(max_spans=max_spans, max_points=max_points)
-        timeline = pb.TimelineResponse()
-        with suppress(NotReady):
-            timeline = self._retry().call(lambda left_s: self._control.Timeline(request, timeout=left_s))
-        timeline.workers[:] = map(printable, timeline.workers)
-        # Discard the timeline if the next job started between the two calls.
-        return Status(status), timeline if timeline.job_id == status.job_id else pb.TimelineResponse()
-
-    def curve(self, job: str, max_points: int) -> pb.TimelineResponse:
-        """Return the loss curve of a job, which may be an earlier one. It is empty if the server no longer has it."""
-        request = pb.TimelineRequest(job_id=job, max_spans=1, max_points=max_points)
-        return cast(pb.TimelineResponse, self._ask("Timeline", request))
-
-    def stop(self, reason: str = "", *, interrupt: bool = False) -> int:
-        """Stop the job, whether it is running or waiting, and return the version of its parameters.
+    def stop(self, job: str = "", *, reason: str = "") -> int:
+        """Stop a job, whether it is running or waiting, and return the version of its parameters.
 
         The parameters can still be pulled, and `resume` continues the job. Others see the reason in its status.
         By default, the reason names the user who has stopped the job.
-        `interrupt` says that the user has pressed Ctrl-C.
 
         Raises:
-            RequestError: if the current job is somebody else's, and you have not named it with `follow`.
+            RequestError: if the current job is somebody else's, and you have not named it.
             NotReady: if no job is running.
             NotSaved: if the job is stopped, but the server could not write that to disk.
         """
-        request = pb.StopRequest(reason=reason, job_id=self._job_id, user=user_and_host(), interrupt=interrupt)
+        return self._stop(job, reason, interrupt=False)
+
+    def _stop(self, job: str, reason: str, interrupt: bool) -> int:
+        request = pb.StopRequest(reason=reason, job_id=self._chosen(job), user=user_and_host(), interrupt=interrupt)
         return int(self._call("Stop", request).version)
 
     def prioritize(self, job: str) -> None:
@@ -588,7 +513,7 @@ class ControlClient:
             NotReady: if the job is running.
             JobFailed: if it has ended, or the server does not know it.
         """
-        self._call("Prioritize", pb.PrioritizeRequest(job_id=job, user=user_and_host()))
+        self._call("Prioritize", pb.PrioritizeRequest(job_id=_checked(job), user=user_and_host()))
 
     def delete(self, job: str) -> None:
         """Remove the job with this name or id from the server, with its settings, files, output and parameters.
@@ -597,7 +522,7 @@ class ControlClient:
             RequestError: if the job is waiting or running, or belongs to another key.
             JobLost: if the server does not know it.
         """
-        self._call("Delete", pb.DeleteRequest(job_id=job, user=user_and_host()))
+        self._call("Delete", pb.DeleteRequest(job_id=_checked(job), user=user_and_host()))
 
     def _call(self, method: str, request: Any) -> Any:
         """Call a method without a deadline, because it may wait minutes for the server's disk if the model is large."""
@@ -637,15 +562,7 @@ def new_job_id() -> str:
     return uuid.uuid4().hex[:12]
 
 
-def _wait_for_address(server: Server, timeout_s: float, check: Callable[[], None] | None) -> str:
-    """Return the address of a server that may still be starting."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        try:
-            return addresses_of(server)[0]
-        except Unreachable:
-            if time.monotonic() >= deadline:
-                raise
-        if check is not None:
-            check()
-        time.sleep(_POLL_INTERVAL_S)
+def _checked(job: str) -> str:
+    if not isinstance(job, str):
+        raise RequestError(f"job is {job!r:.80}, but must be a name, or the id that `submit` has returned")
+    return job

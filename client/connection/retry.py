@@ -17,7 +17,7 @@ from paramserver.system.linux.progress import Meter, sockets
 from paramserver.wire.errors import Unreachable, from_rpc_error
 from paramserver.wire.logs import duration
 from paramserver.wire.security.printable import printable
-from paramserver.wire.transport.address import likely_cause, port_of
+from paramserver.wire.transport.address import Server, addresses_of, likely_cause, port_of
 from paramserver.wire.transport.grpc_channels import KEEPALIVE_OPTIONS
 from paramserver.wire.transport.grpc_channels import open_channel as new_channel
 from paramserver.wire.transport.handshake import check_key
@@ -56,6 +56,9 @@ _CHANNEL_OPTIONS = (
 #: needs this variable, reads it when the process opens its first channel, and has no channel option for it.
 _POLL_VARIABLE = "GRPC_CLIENT_CHANNEL_BACKUP_POLL_INTERVAL_MS"
 
+#: Pause between attempts to read the address of a server.
+_ADDRESS_POLL_INTERVAL_S = 0.1
+
 _INITIAL_BACKOFF_S = 0.05
 _MAX_BACKOFF_S = 0.5
 
@@ -69,6 +72,20 @@ def open_channel(address: str) -> grpc.Channel:
     finally:
         if before is None:
             os.environ.pop(_POLL_VARIABLE, None)
+
+
+def wait_for_address(server: Server, timeout_s: float, check: Callable[[], None] | None = None) -> str:
+    """Return the address of a server that may still be starting; raise `Unreachable` after `timeout_s`."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            return addresses_of(server)[0]
+        except Unreachable:
+            if time.monotonic() >= deadline:
+                raise
+        if check is not None:
+            check()
+        time.sleep(_ADDRESS_POLL_INTERVAL_S)
 
 
 class RetryPolicy:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Sequence
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.remote.remote_partition import RemotePartition
 from paramserver.server.partition.export import Captured, chain_pieces, in_chunks, merge_pieces, receive_pieces, stream
-from paramserver.server.partition.selection import select_current
+from paramserver.server.partition.selection import check_selection, select_current
 from paramserver.snapshots.parameters import Frozen
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.snapshots.transfer import chunks, in_thread
@@ -38,6 +38,8 @@ async def capture(controller: Controller, best: bool = False, selection: pb.Sele
             raise NotReady("the parameters are not initialised yet")
         if not store.is_whole:
             raise NotReady(f"the job has failed, and its parameters may be incomplete: {engine.reason}")
+        if selection is not None:
+            check_selection(selection, {} if store.tables is None else store.tables.tables)
         is_best = best and engine.validation.state.best_version > 0
         for remote in remotes:
             remote.send(pb.FollowRequest(capture=pb.Capture(number=number, best=is_best, selection=selection)))

@@ -145,6 +145,7 @@ class JobManager(WorkerHost):
         elif self.followers.all_connected:
             controller = self._restored_controller(replay_log(directory, snapshot, load))
             self._activate(controller)
+            self.programs.note_restart()
             log.info(
                 "job %s is in its %s phase at version %d",
                 controller.job_id,
@@ -372,6 +373,7 @@ class JobManager(WorkerHost):
         """Stop training, because a follower is lost."""
         if self.controller is not None:
             self.controller.inbox.close(error)
+        self.programs.note_restart()
         self.end_streams()
 
     def on_follower_report(self, remote: RemotePartition, report: pb.FollowResponse) -> None:
@@ -407,6 +409,7 @@ class JobManager(WorkerHost):
                 directory.continue_from(point.beginning, point.version)
             await begin_on_remotes(restored, self.quotas.retention_by_job, self.max_state_bytes, point.version)
             self._activate(restored)
+            self.programs.note_restart()
             if restored.wal is not None:
                 await restored.wal.until_written()
             log.info("job %s continues at version %d", restored.job_id, restored.engine.version)

@@ -11,7 +11,7 @@ from paramserver.server.controller.history import History
 from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.jobs.followers import Followers
 from paramserver.server.partition.export import Captured
-from paramserver.server.partition.selection import select_saved
+from paramserver.server.partition.selection import check_selection, select_saved
 from paramserver.server.storage.job_records import JobOutcome
 from paramserver.snapshots.engine_state import EngineState
 from paramserver.snapshots.parameters import Frozen
@@ -106,11 +106,14 @@ async def read_parameters(job: AnyJob, best: bool = False, selection: pb.Selecti
 def _saved_parameters(result: SavedResult, best: bool, selection: pb.Selection | None) -> Captured:
     best_version = result.state.validation.best_version
     has_best = best_version > 0 and all(part.best == best_version for part in result.parts)
+    saved = result.snapshot.parameters
+    assert saved is not None
+    tables = {name: contents.table for name, contents in saved.tables.items()}
+    if selection is not None:
+        check_selection(selection, tables)
     capture = pb.Capture(best=best and has_best, selection=selection)
     local = saved_part(result.snapshot, Place(0, len(result.parts)), capture)
-    assert result.snapshot.parameters is not None
-    layout = pb.Layout(tensors=result.snapshot.parameters.layout.whole.to_proto())
-    layout.tables.extend(tables_to_proto({name: contents.table for name, contents in local.tables.items()}))
+    layout = pb.Layout(tensors=saved.layout.whole.to_proto(), tables=tables_to_proto(tables))
     return export.gather_parts(layout, local, result.followers.remotes, result.read_request(capture))
 
 

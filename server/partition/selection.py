@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import numpy as np
 
 from paramserver.server.partition.store import Store
 from paramserver.snapshots.parameters import Contents, Frozen
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError, did_you_mean
-from paramserver.wire.job.program import tables_of
-from paramserver.wire.job.schema import Job
 from paramserver.wire.limits import MAX_SELECTED_KEYS, MAX_SELECTED_VALUES
-from paramserver.wire.tensors.embeddings import Keys, is_ascending, look_up_rows
+from paramserver.wire.tensors.embeddings import Keys, Table, is_ascending, look_up_rows
 from paramserver.wire.tensors.partitions import Place, partition_of
 
 
-def check_selection(selection: pb.Selection, job: Job) -> None:
-    """Check a reader's selection from the job of a program.
+def check_selection(selection: pb.Selection, tables: Mapping[str, Table]) -> None:
+    """Check a reader's selection from a job with these tables.
 
     Raises:
         RequestError: if a table is unknown, or the keys are invalid or too many.
     """
-    tables = tables_of(job)
     rows = values = 0
     for name, keys in selection.keys.items():
         if name not in tables:

@@ -18,6 +18,7 @@ from paramserver.server.jobs.deletion import delete_job
 from paramserver.server.jobs.job_list import Caller, log_event
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.kinds import exit_status_of
+from paramserver.server.jobs.programs.program_jobs import ProgramJobs
 from paramserver.server.jobs.readers import Readers
 from paramserver.server.jobs.results import AnyJob, history_after, read_parameters, read_snapshots, statistics_of
 from paramserver.server.partition.export import peek
@@ -58,8 +59,9 @@ SERVICE = "paramserver.v1.ControlService"
 class ControlService(rpc.ControlServiceServicer):
     """Answers clients."""
 
-    def __init__(self, jobs: JobManager) -> None:
+    def __init__(self, jobs: JobManager, programs: ProgramJobs) -> None:
         self._jobs = jobs
+        self._programs = programs
         self._shared_status = SharedStatus(jobs, WATCH_INTERVAL_S)
         # Limit concurrent snapshot transfers to bound memory. The limits are per key, so a slow client does not block
         # other users.
@@ -244,18 +246,32 @@ class ControlService(rpc.ControlServiceServicer):
         return current if current is not None and current is job and not current.engine.ended else None
 
     async def Pull(self, request: pb.PullRequest, context: Context) -> AsyncIterator[pb.PullResponse]:
-        """Stream θ of one version."""
+        """Stream θ of one version, or a part of it."""
         async with AbortOnError(context):
-            controller = await self._jobs.find(self._authorized_job_id(context, self._id_of(request.job_id)))
-            if controller.job.is_script:
-                raise RequestError(
-                    f"job {controller.job_id} is a script, so the server has no parameters: save the model "
-                    "in your script, with `if run.is_main: torch.save(…)`"
-                )
-            chunks = stream_parameters(self._jobs, controller, controller.owner, request.best)
-            async with aclosing(chunks):
+            controller = await self._job_to_read(context, request.job_id)
+            selection = request.selection if request.HasField("selection") else None
+            if selection is not None and request.best:
+                raise RequestError("rows cannot be combined with best: read the current rows, or all of the best θ")
+            async with aclosing(stream_parameters(self._jobs, controller, request.best, selection)) as chunks:
                 async for chunk in chunks:
                     yield chunk
+            if (program := controller.job.program) is not None and program.tables and not self._jobs.keeps_results:
+                # Hold the queue: the caller may read table rows next, and starting another job would discard them.
+                self._jobs.readers.reserve_result()
+
+    async def _job_to_read(self, context: Context, job: str) -> AnyJob:
+        """Return a job whose parameters the caller may read. A worker's key may read only those of programs."""
+        key = identity_of(context)
+        if key.role == "worker":
+            controller = await self._jobs.find(self._programs.record_of(job, key).job_id)
+        else:
+            controller = await self._jobs.find(self._authorized_job_id(context, self._id_of(job)))
+        if controller.job.is_script:
+            raise RequestError(
+                f"job {controller.job_id} is a script, so the server has no parameters: save the model "
+                "in your script, with `if run.is_main: torch.save(…)`"
+            )
+        return controller
 
     async def Set(self, request: pb.SetRequest, context: Context) -> pb.SetResponse:
         """Change settings of the running job."""
@@ -339,14 +355,21 @@ class ControlService(rpc.ControlServiceServicer):
 
 
 async def stream_parameters(
-    jobs: JobManager, controller: AnyJob, owner: str, best: bool = False, selection: pb.Selection | None = None
+    jobs: JobManager, controller: AnyJob, best: bool, selection: pb.Selection | None
 ) -> AsyncGenerator[pb.PullResponse, None]:
     """Stream θ of one version; for the arguments and errors, see `read_parameters`."""
     start = 0
     dtype = controller.job.train.dtype
     with _readers_of(jobs, controller).pulling() as note_sent:
         captured = await read_parameters(controller, best, selection)
-        response = partial(pb.PullResponse, job_id=controller.job_id, key=owner, dtype=dtype, version=captured.version)
+        response = partial(
+            pb.PullResponse,
+            job_id=controller.job_id,
+            key=controller.owner,
+            is_program=controller.job.program is not None,
+            dtype=dtype,
+            version=captured.version,
+        )
         tables = [await peek(table) for table in captured.tables]
         sizes = [first.to_proto(number)[0] for number, (first, _) in enumerate(tables)]
         async for piece in captured.theta:

@@ -183,7 +183,7 @@ class FollowerControl(rpc.ControlServiceServicer):
         yield
 
     Submit = Resume = Stop = Set = Snapshot = Timeline = ListJobs = ReadOutput = Prioritize = Delete = _refuse
-    Watch = Pull = ReadSnapshot = ReadFiles = ReadProgram = _refuse_stream
+    Watch = Pull = ReadSnapshot = ReadFiles = _refuse_stream
     OpenProgram = PollProgram = StopProgram = _refuse
     AddKey = ListKeys = RevokeKey = WriteProject = WriteResults = MarkFetched = _refuse
 

@@ -1,19 +1,12 @@
-"""The service for `ps.connect` and `ps.read`. Gradients use the workers' stream, see `TrainingService`."""
+"""The service for `ps.connect`. Gradients use the workers' stream, see `TrainingService`."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import aclosing
-
 from paramserver.server.jobs.job_list import Caller
-from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.programs.program_jobs import ProgramJobs
-from paramserver.server.partition.selection import check_selection
 from paramserver.server.rpc.caller import AbortOnError, Context, caller_address, identity_of, run_to_completion
-from paramserver.server.rpc.control_service import stream_parameters
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
-from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_enum
 
@@ -21,10 +14,9 @@ SERVICE = "paramserver.v1.ProgramService"
 
 
 class ProgramService(rpc.ProgramServiceServicer):
-    """Answers the workers and readers of programs."""
+    """Answers the workers of programs."""
 
-    def __init__(self, jobs: JobManager, programs: ProgramJobs) -> None:
-        self._jobs = jobs
+    def __init__(self, programs: ProgramJobs) -> None:
         self._programs = programs
 
     async def OpenProgram(self, request: pb.OpenProgramRequest, context: Context) -> pb.OpenProgramResponse:
@@ -52,22 +44,3 @@ class ProgramService(rpc.ProgramServiceServicer):
             leaving_rank = request.leaving_rank if request.HasField("leaving_rank") else None
             has_ended = await run_to_completion(self._programs.stop(record, request.reason, requester, leaving_rank))
         return pb.StopProgramResponse(has_ended=has_ended)
-
-    async def ReadProgram(
-        self, request: pb.ReadProgramRequest, context: Context
-    ) -> AsyncIterator[pb.ReadProgramResponse]:
-        """Stream θ, or a part of it."""
-        async with AbortOnError(context):
-            record = self._programs.record_of(request.job_id, identity_of(context))
-            controller = await self._jobs.find(record.job_id)
-            if (program := controller.job.program) is None:
-                raise RequestError(f"job {record.name} does not use pull and push")
-            selection = request.selection if request.HasField("selection") else None
-            if selection is not None:
-                check_selection(selection, controller.job)
-            async with aclosing(stream_parameters(self._jobs, controller, record.key, selection=selection)) as chunks:
-                async for chunk in chunks:
-                    yield pb.ReadProgramResponse(chunk=chunk)
-            if program.tables and not self._jobs.keeps_results:
-                # Hold the queue: the caller may read table rows next, and starting another job would discard them.
-                self._jobs.readers.reserve_result()

@@ -1,6 +1,7 @@
 # The public names. Editors and type checkers read this file, and so does `__init__.py`.
 
 from paramserver.api.load import load as load
+from paramserver.api.read import read as read
 from paramserver.api.train import train as train
 from paramserver.client.connection.updates import Update as Update
 from paramserver.client.connection.updates import Validation as Validation
@@ -23,7 +24,6 @@ from paramserver.models.batches import Batch as Batch
 from paramserver.models.model import Model as Model
 from paramserver.pull_push.connect import connect as connect
 from paramserver.pull_push.connection import Connection as Connection
-from paramserver.pull_push.read import read as read
 from paramserver.training.client import Client as Client
 from paramserver.training.results.result import Result as Result
 from paramserver.training.results.trained_model import TrainedModel as TrainedModel

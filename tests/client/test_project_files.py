@@ -52,10 +52,10 @@ def content(folder: Path) -> dict[str, str]:
 def test_a_waiting_job_keeps_its_files_through_edits_and_a_restart(cluster: Cluster, job: Job) -> None:
     control = cluster.server("127.0.0.1:0", "--state", "state")
     with Client(control.address, DEADLINE_S) as client:
-        client.submit(job, "first")
-        client.submit(job, "second")
+        client.submit(job, job_id="first")
+        client.submit(job, job_id="second")
         write(job.folder, {"settings/net.yaml": "edited"})
-        client.submit(job, "second")
+        client.submit(job, job_id="second")
         control.process.kill()
         control.process.wait()
         cluster.server(control.address, "--state", "state")
@@ -66,7 +66,7 @@ def test_a_waiting_job_keeps_its_files_through_edits_and_a_restart(cluster: Clus
         # A job that had ended gets the files as they are now.
         client.follow("second")
         client.stop()
-        assert client.resume(job, "second")
+        assert client.resume("second", settings=job)
         assert Job.from_json(client.status().job_json).project == with_project(job).project
         assert content(open_project(control.address, "second", job, cluster.folder / "none"))["settings/net.yaml"]
 
@@ -117,7 +117,7 @@ def test_data_that_stayed_is_found_in_the_base_or_explained(cluster: Cluster, jo
     write(base, {"settings/x.npy": "here", "out/old": "", "rows.csv": "other", "stale.py": "", **many})
     script = with_project(script_job(str(job.folder / "model.py")))
     with Client(address) as client:
-        client.submit(script, "job")
+        client.submit(script, job_id="job")
     folder, before = open_project(address, "job", script, base), content(base)
     assert content(folder) == FILES | {"settings/x.npy": "here", "out/old": ""}
     assert len(os.listdir(folder / "images")) == 300
@@ -133,7 +133,7 @@ def test_data_that_stayed_is_found_in_the_base_or_explained(cluster: Cluster, jo
 def test_written_files_outlast_an_interruption_and_come_back(cluster: Cluster, job: Job) -> None:
     address, base = cluster.server().address, cluster.folder / "none"
     with Client(address) as client:
-        client.submit(job, "job", name="mine")
+        client.submit(job, job_id="job", name="mine")
         folder = open_project(address, "job", job, base)
         other = open_project(address, "job", job, base)
         assert close_project(other) == ""
@@ -167,7 +167,7 @@ def test_files_of_the_base_come_back_only_if_the_script_has_changed_them(
     monkeypatch.setattr(project, "MAX_PROJECT_BYTES", 50)
     written = {"large.pt": "trained", "results.log": "new"}
     with Client(address) as client:
-        client.submit(script, "job")
+        client.submit(script, job_id="job")
         write(folder := open_project(address, "job", script, base), written)
         write(base, {"worker.log": "longer"})
         assert return_files(address, "job", folder) == ""
@@ -188,7 +188,7 @@ def test_a_file_that_changes_during_the_upload_is_sent_again(
 
     monkeypatch.setattr(project, "stream_files", changing)
     with Client(address) as client:
-        client.submit(job, "job")
+        client.submit(job, job_id="job")
         write(folder := open_project(address, "job", job, cluster.folder / "none"), {"model.pt": "half"})
         assert return_files(address, "job", folder) == ""
         fetch_into_empty_folder(client, "job", cluster.folder / "out")
@@ -201,7 +201,7 @@ def test_a_finished_main_process_counts_only_for_the_same_project(cluster: Clust
     def attempt() -> Path:
         script = with_project(script_job(str(job.folder / "model.py")))
         with Client(address) as client:
-            client.submit(script, "job")
+            client.submit(script, job_id="job")
             folder = open_project(address, "job", script, base)
             write(folder, {"best.pt": ""})
             close_project(folder)
@@ -222,7 +222,7 @@ def test_returned_files_are_restored_only_for_the_same_project(cluster: Cluster,
     def attempt(files: dict[str, str]) -> dict[str, str]:
         sent = with_project(script)
         with Client(address) as client:
-            client.submit(sent, "job")
+            client.submit(sent, job_id="job")
             found = content(folder := open_project(address, "job", sent, base))
             # A worker without the main process has nothing to keep.
             assert close_project(open_project(address, "job", sent, base)) == ""
@@ -246,7 +246,7 @@ def test_a_worker_keeps_few_folders_and_needs_no_home(
     address, folders = cluster.server().address, []
     with Client(address) as client:
         for name in "abcd":
-            folders.append(open_project(address, client.submit(job, name), job, cluster.folder / "none"))
+            folders.append(open_project(address, client.submit(job, job_id=name), job, cluster.folder / "none"))
             write(folders[-1], {"best.pt": ""})
             if name != "a":
                 close_project(folders[-1])
@@ -267,15 +267,15 @@ def test_only_the_owner_writes_files_and_workers_read_only_those_of_the_running_
         return Client(address)
 
     with client_of("alice") as client:
-        client.submit(job, "running")
-        client.submit(job, "waiting")
+        client.submit(job, job_id="running")
+        client.submit(job, job_id="waiting")
     with client_of("bob") as client:
         with pytest.raises(NotAllowed, match="belongs to the key alice"):
             client.send_files(job, "waiting")
         client.send_files(job, "future")
     with client_of("alice") as client:
         client.sends_files = False
-        client.submit(job, "future")
+        client.submit(job, job_id="future")
         with pytest.raises(RequestError, match="does not have the files"):
             open_project(address, "future", job, base)
     with client_of("lent"):
@@ -289,11 +289,11 @@ def test_the_server_removes_the_files_of_old_jobs(cluster: Cluster, job: Job) ->
     address = cluster.server("127.0.0.1:0", "--state", "state", "--keep-jobs", "1").address
     with Client(address) as client:
         for name in "abc":
-            client.submit(job, name)
+            client.submit(job, job_id=name)
             client.stop()
         for file in (cluster.folder / "state/files").iterdir():
             os.utime(file, (0, 0))
-        client.submit(job, "d")
+        client.submit(job, job_id="d")
     with pytest.raises(RequestError, match="does not have the files"):
         open_project(address, "b", job, cluster.folder / "none")
     assert all(content(open_project(address, name, job, cluster.folder / "none")) == FILES for name in "cd")

@@ -30,7 +30,8 @@ from paramserver.wire.tensors.layout import Array, theta_sha256
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.grpc_channels import add_port, port_options
-from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.compute import GradientComputation
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
@@ -163,7 +164,7 @@ class OneLoop:
 
     async def train(self, job: Job, workers: list[WorkerIdentity]) -> Outcome:
         """Run a job to its end."""
-        return await self._run(lambda client: client.submit(job, "job"), workers)
+        return await self._run(lambda client: client.submit(job, job_id="job"), workers)
 
     async def _run(self, submit: Submit, workers: list[WorkerIdentity]) -> Outcome:
         with contextlib.ExitStack() as reserved:
@@ -197,7 +198,9 @@ class OneLoop:
             submit(client)
             validations = tuple((v.step, v.version, v.scores) for update in client.watch() for v in update.validations)
             status = client.status()
-            (last, _), (best, best_version) = (client.pull(b) if status.version else ({}, 0) for b in (False, True))
+            (last, _), (best, best_version) = (
+                client.pull(best=b) if status.version else ({}, 0) for b in (False, True)
+            )
         numbers = (status.state, status.reason, status.version, tuple(status.clock), status.samples, status.loss)
         staleness = tuple(sorted(status.staleness.items()))
         return Outcome(*numbers, staleness, theta_sha256(last), validations, (best_version, theta_sha256(best)))

@@ -43,8 +43,9 @@ from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
 from paramserver.wire.tensors.partitions import divide
 from paramserver.worker import reconnect
-from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.compute import GradientComputation
 from paramserver.worker.exchange import servers
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.session import WorkerSession
 from tests.conformance.one_loop import Killed, OneLoop, Outcome

@@ -162,5 +162,5 @@ def test_a_rate_that_is_set_before_the_first_update_survives_another_job(address
             raise Crash
         client.stop()
         count(address, "between")
-        client.resume(None, "early")
+        client.resume("early")
     assert count(address, "early") == ([0, 1, 2, 3, 4], 2.5)

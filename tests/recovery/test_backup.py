@@ -75,7 +75,7 @@ def test_a_new_machine_gets_the_keys_the_queue_and_all_jobs(cluster: Cluster, mo
     write(cluster.folder / "project", FILES)
     job = job_in(cluster.folder / "project").with_all_set().in_folder(cluster.folder / "project")
     with using(alice), Client(address, DEADLINE_S) as client:
-        client.submit(job, "returning")
+        client.submit(job, job_id="returning")
         write(folder := open_project(address, "returning", job, cluster.folder / "none"), {"best.pt": "best"})
         return_files(address, "returning", folder)
         close_project(folder)

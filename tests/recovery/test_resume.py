@@ -46,8 +46,8 @@ def test_the_result_is_identical_after_servers_are_lost_with_their_disks(
     job = job_of(folder, 100, count)
     (folder / "slow").touch()
     with Client(servers.coordinator.address, DEADLINE_S) as client:
-        assert not client.resume(job, "j", state)
-        client.submit(job, "j")
+        assert not client.resume("j", settings=job, state=state)
+        client.submit(job, job_id="j")
         copy_until(client, job, state, lambda: steps_in(state, count) >= 3)
         for partition in lost:
             servers.controls[partition].process.kill()
@@ -59,8 +59,8 @@ def test_the_result_is_identical_after_servers_are_lost_with_their_disks(
             copy_until(client, job, state, lambda: False)
         copied = steps_in(state, count)
         (folder / "slow").unlink()
-        assert client.resume(job, "j", state)
-        assert client.resume(job, "j", state)
+        assert client.resume("j", settings=job, state=state)
+        assert client.resume("j", settings=job, state=state)
         assert finish(client) == undisturbed(folder, 100)
         assert pushes(client) == 2 * (100 - copied)
 
@@ -73,25 +73,25 @@ def test_a_job_resumes_after_a_stop_and_after_every_extension(cluster: Cluster, 
     job, longer, longest = (job_of(folder, steps, count) for steps in (100, 110, 120))
     (folder / "slow").touch()
     with Client(servers.coordinator.address, DEADLINE_S) as client:
-        client.submit(job, "j")
+        client.submit(job, job_id="j")
         until(lambda: client.status().version > 2, "a few steps")
         with pytest.raises(RequestError, match=r"train\.steps is 99, not 100"):
-            client.resume(job_of(folder, 99, count), "j")
+            client.resume("j", settings=job_of(folder, 99, count))
         with pytest.raises(RequestError, match=r"differs from the saved one: optimizer\.name"):
-            client.resume(job_of(folder, 100, count, optimizer={"name": "sgd"}), "j")
+            client.resume("j", settings=job_of(folder, 100, count, optimizer={"name": "sgd"}))
         version = client.stop()
-        assert client.resume(job, "j")
+        assert client.resume("j", settings=job)
         assert client.status().version >= version
         until(lambda: client.status().version > version + 2, "more steps")
-        assert client.resume(longer, "j")
+        assert client.resume("j", settings=longer)
         assert client.status().version > version + 2
         assert finish_quickly(client, folder) == undisturbed(folder, 110)
-        assert client.resume(longest, "j")
+        assert client.resume("j", settings=longest)
         assert finish(client) == undisturbed(folder, 120)
         assert pushes(client) == 2 * 10
         if keep:
             servers.kill(count - 1)
-            assert client.resume(longest, "j")
+            assert client.resume("j", settings=longest)
             assert finish(client) == undisturbed(folder, 120)
 
 
@@ -108,13 +108,13 @@ def test_a_failed_job_continues_from_its_last_snapshot(cluster: Cluster, count: 
     job = job_of(folder, 100, count)
     (folder / "slow").touch()
     with Client(servers.coordinator.address, DEADLINE_S) as client:
-        client.submit(job, "j")
+        client.submit(job, job_id="j")
         until(lambda: client.status().version > 2, "a few steps")
         saved = client.checkpoint().version if keep else 0
         (folder / "fail").touch()
         finish(client, "failed")
         (folder / "fail").unlink()
-        assert client.resume(job, "j")
+        assert client.resume("j", settings=job)
         assert finish_quickly(client, folder) == undisturbed(folder, 100)
         assert pushes(client) <= 2 * (100 - saved)
     # The worker logs the traceback of the model. Any other one still fails the test.
@@ -127,13 +127,13 @@ def test_an_earlier_job_continues_when_the_server_is_free(cluster: Cluster) -> N
     folder, servers = cluster.folder, Servers(cluster, 1, keep=True)
     servers.workers("a")
     with Client(servers.coordinator.address, DEADLINE_S) as client, Client(client.address, DEADLINE_S) as other:
-        client.submit(job_of(folder, 5), "j")
+        client.submit(job_of(folder, 5), job_id="j")
         for steps in (5, 8):
             assert finish(client) == undisturbed(folder, steps)
             other.submit(job_of(folder, 10**6))
-            assert client.resume(job_of(folder, steps), "j")
+            assert client.resume("j", settings=job_of(folder, steps))
             assert finish(client) == undisturbed(folder, steps)
-            assert client.resume(job_of(folder, steps + 3), "j")
+            assert client.resume("j", settings=job_of(folder, steps + 3))
             assert client.status("j").state == "waiting"
             other.stop()
         assert finish(client) == undisturbed(folder, 11)
@@ -147,7 +147,7 @@ def test_servers_start_from_the_last_snapshot_copy(cluster: Cluster, count: int,
     servers.workers("a")
     job = job_of(folder, 2, count, optimizer={"name": optimizer}, data={"batch_size": 0})
     with Client(servers.coordinator.address, DEADLINE_S) as client:
-        client.submit(job, "j")
+        client.submit(job, job_id="j")
         with SnapshotCopier(client, job, state) as copier:
             for update in client.watch():
                 copier.update(update.status)
@@ -165,7 +165,7 @@ def test_the_snapshot_of_a_private_job_cannot_be_downloaded_but_can_be_uploaded(
     servers.workers("a")
     job = make_job(data={"batch_of": "step"}, train={"steps": 3}, privacy={"noise": 1.0})
     with Client(servers.coordinator.address, DEADLINE_S) as client:
-        client.submit(job, "j")
+        client.submit(job, job_id="j")
         with SnapshotCopier(client, job, folder / "copy") as copier:
             for update in [*client.watch(), *client.watch()]:
                 copier.update(update.status)
@@ -175,7 +175,7 @@ def test_the_snapshot_of_a_private_job_cannot_be_downloaded_but_can_be_uploaded(
     assert caplog.text.count("back up its state directory") == 1
     assert not (folder / "copy").exists()
     with Client(cluster.server().address, DEADLINE_S) as client:
-        assert client.resume(job, "j", folder / "state-0")
+        assert client.resume("j", settings=job, state=folder / "state-0")
         assert finish(client) == expected
 
 

@@ -76,7 +76,7 @@ def test_several_servers_resume_from_the_last_version_seen_under_any_policy(clus
         assert version >= acknowledged
         assert Job.from_json(status.job_json).train.mode == mode
     with Client(servers.coordinator.address) as client:
-        client.stop("that will do")
+        client.stop(reason="that will do")
     assert visible_version(servers.coordinator) == servers.coordinator.status().version
     assert "starts again" not in cluster.logs()
 

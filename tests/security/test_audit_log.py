@@ -56,7 +56,7 @@ def test_the_stop_reason_names_the_user_who_stopped_another_users_job(
             monkeypatch.setenv("LOGNAME", "alice")
             client.submit(Job.from_dict(job()))
             monkeypatch.setenv("LOGNAME", user)
-            client.stop("enough")
+            client.stop(reason="enough")
             assert re.fullmatch(reason, client.status().reason)
 
 

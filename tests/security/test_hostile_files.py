@@ -127,7 +127,7 @@ def test_returned_code_reaches_neither_the_project_nor_another_worker(cluster: C
     code = "train.py", "torch.py", "numpy/__init__.pyc", "x.dist-info/entry_points.txt"
     planted = returned(dict.fromkeys([*code, "job.json", "best.pt"], b"planted"), unpack(job.archive).version)
     with Client(control.address) as client:
-        client.submit(job, "job")
+        client.submit(job, job_id="job")
         request = pb.WriteResultsRequest(job_id="job", payload=planted, last=True)
         FileServiceStub(control.channel).WriteResults(iter([request]))
         fetched = fetch_into_run(client, "job", job.folder / "runs/train")

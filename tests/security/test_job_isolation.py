@@ -187,7 +187,7 @@ def test_after_a_restore_an_admins_client_does_not_take_a_members_job_for_its_ow
     data(cluster.folder)
     shutil.copytree(cluster.folder / "state", cluster.folder / "backup")
     with Client(admin.address, DEADLINE_S) as client:
-        client.submit(Job.from_dict(job(data__source="builtin:linear", train__steps=2)), "lost")
+        client.submit(Job.from_dict(job(data__source="builtin:linear", train__steps=2)), job_id="lost")
         *_, last = client.watch()
         assert last.state == "done"
         admin.process.kill()
@@ -221,7 +221,7 @@ def test_an_admin_gets_a_members_result_only_by_name_and_is_told_whose_it_is(
     assert (cluster.folder / "theta.npz").exists()
     with Client(admin.address) as client:
         with pytest.raises(NotAllowed):
-            client.resume(Job.from_dict(job(data__source="builtin:linear")), "a")
+            client.resume("a", settings=Job.from_dict(job(data__source="builtin:linear")))
         assert client.status("a").key == "alice"
         client.pull()
     assert "belongs to the key alice" in caplog.text

@@ -238,7 +238,7 @@ def test_a_job_of_two_servers_waits_with_both_parts_of_its_parameters(team: Team
         client.pull()
         other.submit(team.job(0.02, servers=2))
         until(lambda: is_held(other), "the other job to train")
-        assert client.resume(team.job(0.01, servers=2), job_id)
+        assert client.resume(job_id, settings=team.job(0.01, servers=2))
         assert states(client) == [("Line-2", "train"), ("Line", "waiting")]
         for partition in (0, 1):
             servers.controls[partition].process.kill()

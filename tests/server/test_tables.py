@@ -95,7 +95,7 @@ def test_kills_do_not_change_the_rows_over_either_transport(cluster: Cluster) ->
         assert found[name].tobytes() == values.tobytes(), name
     with Client(control.address) as client:
         assert client.checkpoint().theta_sha256 == theta_sha256(expected)
-        assert "test_accuracy" in client.evaluate(cluster.folder)
+        assert "test_accuracy" in client.evaluate(base=cluster.folder)
 
 
 @pytest.mark.long

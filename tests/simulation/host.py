@@ -120,7 +120,7 @@ class Host:
     def _listener(self, process: Process, jobs: JobManager | Follower) -> Listener:
         training = TrainingService(jobs)
         services: list[Any] = (
-            [ControlService(jobs), ProgramService(jobs, ProgramJobs(jobs))]
+            [ControlService(jobs, programs := ProgramJobs(jobs)), ProgramService(programs)]
             if isinstance(jobs, JobManager)
             else [
                 FollowerControl(jobs),

@@ -32,7 +32,7 @@ from paramserver.wire.job.states import enum_name
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.wire.transport.shared_memory import SharedVectorWriter
-from paramserver.worker.compute import Gradient
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.program_session import ProgramSession
 from paramserver.worker.reconnect import work

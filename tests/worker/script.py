@@ -22,7 +22,8 @@ from paramserver.wire.transport.framing import (
     frame,
     whole,
 )
-from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.compute import GradientComputation
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.session import WorkerSession
 

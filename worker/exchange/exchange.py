@@ -17,11 +17,11 @@ from paramserver.wire.tensors.embeddings import Keys, tables_from_proto
 from paramserver.wire.tensors.layout import GRID, Array, Layout, add_scaled, is_finite, pack
 from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.transport.shared_memory import SharedVector
-from paramserver.worker.compute import Gradient
 from paramserver.worker.exchange.buffers import Buffer, SendBuffers
 from paramserver.worker.exchange.chunks import Chunks, split_into_chunks
 from paramserver.worker.exchange.compression import Encoder
 from paramserver.worker.exchange.embedding_rows import DistinctKeys, pull_rows, push_rows
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.exchange.server import Server
 from paramserver.worker.exchange.servers import Servers, gather_all
 from paramserver.worker.exchange.sums import Addend, Sum

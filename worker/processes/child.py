@@ -26,7 +26,8 @@ from paramserver.wire.progress import observing
 from paramserver.wire.tensors.layout import Array, pack
 from paramserver.worker import user_warnings
 from paramserver.worker.blas_threads import single_threaded_blas
-from paramserver.worker.compute import Gradient, GradientComputation, exit_as_model_error, shard_gradient
+from paramserver.worker.compute import GradientComputation, exit_as_model_error, shard_gradient
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.processes.calls import Call, Loader, Reply, Setup
 
 log = logging.getLogger(__name__)

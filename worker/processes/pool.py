@@ -30,8 +30,9 @@ from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport import shared_memory
 from paramserver.worker import user_warnings
-from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.compute import GradientComputation
 from paramserver.worker.data.row_digests import Digests
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.processes.calls import Call, Reply, Setup, dumps
 from paramserver.worker.runner import Runner
 from paramserver.worker.scoring import RowRequest, Split

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
 
 from paramserver.system.cores import LOCAL_RANK_VARIABLE, gpus_of, local_rank
@@ -24,16 +25,20 @@ def script_environment(
     context: WorkerContext, script: ScriptSection, job_id: str, name: str, number: int
 ) -> dict[str, str]:
     """Return the environment of the worker's process with this name and number."""
-    processes = context.options.processes
-    if processes == 1:
-        # A launcher such as torchrun starts one such worker for each GPU.
-        number = local_rank()
     variables = {SERVER_VARIABLE: context.options.server, JOB_VARIABLE: job_id, NAME_VARIABLE: name}
-    variables |= {LOCAL_RANK_VARIABLE: str(number), **dict.fromkeys(ONE_THREAD, str(script.threads))}
     variables |= context.environment
     variables[SHARDS_VARIABLE] = str(script.shards)
     variables["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP_FOLDER, os.environ.get("PYTHONPATH")]))
+    return computing_environment(variables, script.threads, number, context.options.processes)
+
+
+def computing_environment(added: Mapping[str, str], threads: int, number: int, processes: int) -> dict[str, str]:
+    """Return the environment for one of several processes of a script or a program, with its threads and its GPU."""
+    if processes == 1:
+        # A launcher such as torchrun starts one such worker for each GPU.
+        number = local_rank()
+    variables = {**added, LOCAL_RANK_VARIABLE: str(number)}
     if gpus := gpus_of(number, processes):
         variables["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)
-    environment = {"PYTHONHASHSEED": "0"} | child_environment(variables)
+    environment = {"PYTHONHASHSEED": "0"} | child_environment(variables | dict.fromkeys(ONE_THREAD, str(threads)))
     return {key: value for key, value in environment.items() if key not in _RANK_VARIABLES}

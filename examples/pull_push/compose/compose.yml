@@ -1,35 +1,44 @@
-# docker compose --file examples/pull_push/compose/compose.yml up --build --scale worker=3 --exit-code-from client
+# Three workers run worker.py, and each sees only its own folder. Copy this folder to any project.
 #
-# Each worker runs worker.py. The client creates the job, waits for its end, and prints the result.
-# After an interruption, the same command continues. See docs/containers.md#pull-and-push.
+#   docker build --tag paramserver .    # once, in a clone of paramserver
+#   docker compose up                   # in this folder; the same command continues after an interruption
+#   docker compose down --volumes       # before you train with other data or code
 
-name: paramserver-pull-push
+x-worker: &worker
+  image: paramserver
+  pull_policy: never
+  command: python /job/worker.py
+  working_dir: /job/folder
+  user: root # the image then switches to the owner of the worker's folder
+  depends_on: { server: { condition: service_healthy } }
+  restart: on-failure:3
+  init: true
+
+x-job: &job { PARAMSERVER_SERVER: "server:50051", PARAMSERVER_NAME: regression, PARAMSERVER_WORKERS: 3 }
 
 services:
   server:
-    extends: { file: ../../../docker-compose.yml, service: server }
-    # The image gets the requirements.txt of this folder, if there is one.
-    build: { additional_contexts: { folder: . } }
-    ports: !reset []
-
-  worker-key:
-    extends: { file: ../../team/compose.yml, service: worker-key }
-
-  worker:
-    extends: { file: ../../../docker-compose.yml, service: worker }
-    command: python folder/worker.py
-    depends_on:
-      worker-key: { condition: service_completed_successfully }
-    # A worker exits when the job has ended, so only a crash needs a restart.
+    image: paramserver
+    pull_policy: never
+    command: paramserver serve --listen 0.0.0.0:50051 --state state --address-file /tmp/ready
+    healthcheck: { test: test -e /tmp/ready, start_period: 1m, start_interval: 1s }
+    volumes: ["key:/job/key", "state:/job/state"]
+    tmpfs: /tmp
     restart: on-failure
-    volumes: [".:/job/folder:ro", "worker-key:/job/key:ro"]
+    init: true
+    attach: false # show only the workers' output
 
-  client:
-    extends: { file: ../../../docker-compose.yml, service: client }
-    command: python folder/client.py
-    volumes: [".:/job/folder:ro"]
+  east:
+    <<: *worker
+    environment: { <<: *job, PARAMSERVER_RANK: 0 }
+    volumes: ["./east:/job/folder:ro", "./worker.py:/job/worker.py:ro", "key:/job/key:ro"]
+  west:
+    <<: *worker
+    environment: { <<: *job, PARAMSERVER_RANK: 1 }
+    volumes: ["./west:/job/folder:ro", "./worker.py:/job/worker.py:ro", "key:/job/key:ro"]
+  south:
+    <<: *worker
+    environment: { <<: *job, PARAMSERVER_RANK: 2 }
+    volumes: ["./south:/job/folder:ro", "./worker.py:/job/worker.py:ro", "key:/job/key:ro"]
 
-volumes:
-  key:
-  state:
-  worker-key:
+volumes: { key: , state: }

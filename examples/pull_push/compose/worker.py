@@ -1,41 +1,19 @@
-"""Fits the line y = 2x + 1. Workers are interchangeable, so any number of them gets the same result."""
-
-import hashlib
-from pathlib import Path
+"""Fits a linear regression. Each rank has its own rows.csv, with a header and with the label in the last column."""
 
 import numpy as np
 
 import paramserver as ps
 
-ADDRESS = "server:50051"
+rows = np.loadtxt("rows.csv", delimiter=",", skiprows=1, ndmin=2)
+x = np.column_stack([rows[:, :-1], np.ones(len(rows))])  # the last weight is the intercept
+y = rows[:, -1]
 
-# A name stands for one run. This one changes with the file, so an edited program never continues an old run.
-NAME = "line-" + hashlib.sha256(Path(__file__).read_bytes()).hexdigest()[:8]
-
-
-def connect():
-    return ps.connect(
-        ADDRESS,
-        NAME,
-        init={"w": 0.0, "b": 0.0},
-        workers=4,  # each step has four batches
-        rank=None,  # the server divides them among the containers that are running
-        steps=300,
-        learning_rate=0.1,
-        finished_ok=True,  # a container that starts after the end exits without an error
-    )
-
-
-def batch(rank, step):
-    rng = np.random.default_rng([rank, step])
-    x = rng.normal(size=32)
-    return x, 2 * x + 1 + rng.normal(scale=0.1, size=32)
-
-
-if __name__ == "__main__":
-    with connect() as server:
-        for step in server.steps():
-            x, y = batch(server.rank, step)
-            theta = server.pull()
-            error = theta["w"] * x + theta["b"] - y
-            server.push({"w": np.mean(error * x), "b": np.mean(error)}, samples=len(y), loss=np.mean(error**2))
+# L-BFGS copes with features of any scale. For async, scale them, and pass mode="async" and a learning_rate instead.
+with ps.connect(init={"w": np.zeros(x.shape[1])}, steps=1000, optimizer="lbfgs", finished_ok=True) as server:
+    if server.reason:
+        print("This run had already ended. To train again, first run: docker compose down --volumes")
+    for _ in server.steps():
+        error = x @ server.pull()["w"] - y
+        server.push({"w": x.T @ error / len(y)}, samples=len(y), loss=np.mean(error**2) / 2)
+    if server.rank == 0:
+        print("w =", server.pull()["w"].tolist())

@@ -16,10 +16,10 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, Unreachable
 
 #: A program's job is paused for a waiting job after this many seconds without a worker.
-ABANDON_TIMEOUT_S = 60.0
+PAUSE_TIMEOUT_S = 5.0
 
-#: Replaces `ABANDON_TIMEOUT_S` until the first update, before which most new programs crash.
-STARTUP_ABANDON_TIMEOUT_S = 10.0
+#: Replaces `PAUSE_TIMEOUT_S` if the workers may only seem to have left, or if a pause would lose the job's progress.
+ABANDON_TIMEOUT_S = 60.0
 
 #: After the end of a job, its workers have this many seconds to read the result before the next job may start.
 RESULT_READ_GRACE_S = 10.0
@@ -33,6 +33,8 @@ class SessionRegistry(Protocol):
     controller: RunningJob | None
     job_list: JobList
 
+    @property
+    def keeps_results(self) -> bool: ...
     @property
     def sessions(self) -> Mapping[str, Session]: ...
     def leave(self, session: Session, reason: str) -> None: ...
@@ -51,11 +53,18 @@ class ProgramWorkers:
         self._present_at = time.monotonic()
         #: The ranks that have left the loop of the current job early, and have not returned.
         self._departed_ranks: set[int] = set()
+        #: Whether a restart of a server has cut off the workers of the current job, and none has returned yet.
+        self._awaits_return = False
 
     def begin_job(self) -> None:
         """Forget the workers of the previous job."""
         self._departed_ranks.clear()
+        self._awaits_return = False
         self.note_presence()
+
+    def note_restart(self) -> None:
+        """Give the workers of the current job time to find the servers again."""
+        self._awaits_return = True
 
     def depart(self, controller: RunningJob, rank: int) -> bool:
         """Note that a rank leaves the running job early, and return whether the job can no longer finish."""
@@ -92,6 +101,7 @@ class ProgramWorkers:
         """
         if join.program == self._manager.job_list.current_id:
             self._departed_ranks.difference_update(join.accepts)
+            self._awaits_return = False
         holder = self.holder_of(join.program, join.accepts[0]) if join.accepts else None
         if holder is None or holder.name == join.worker:
             return
@@ -110,11 +120,10 @@ class ProgramWorkers:
 
     def abandon_timeout_s(self, controller: RunningJob) -> float:
         """Return how long a job may have no worker while another job is waiting."""
-        return (
-            ABANDON_TIMEOUT_S
-            if controller.engine.version or self.sessions_of(controller.job_id)
-            else STARTUP_ABANDON_TIMEOUT_S
-        )
+        can_continue = self._manager.keeps_results and controller.job.server.durability != "none"
+        # A worker that makes unary calls keeps its session, and is absent whenever it computes.
+        may_return = self._awaits_return or self.sessions_of(controller.job_id)
+        return ABANDON_TIMEOUT_S if may_return or (controller.engine.version and not can_continue) else PAUSE_TIMEOUT_S
 
     def stop_if_abandoned(self, controller: RunningJob) -> None:
         """Stop a program's job that has no workers and holds up another job. Call this about once a second."""

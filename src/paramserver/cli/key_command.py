@@ -13,7 +13,7 @@ import typer
 
 from paramserver.cli.output import print_json
 from paramserver.cli.server_commands import TIMEOUT_S, AsJson, Server
-from paramserver.client.connection.retry import RetryPolicy, open_channel
+from paramserver.client.connection.retry import RetryPolicy, open_channel, wait_for_address
 from paramserver.system.new_files import PRIVATE_MODE, atomically
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
@@ -30,7 +30,6 @@ from paramserver.wire.security.keys import (
 )
 from paramserver.wire.security.named_keys import ROLES, read_named_key
 from paramserver.wire.security.printable import make_printable
-from paramserver.wire.transport.address import addresses_of
 
 #: File names of the three parts of a certificate, as gRPC and OpenSSL call them.
 _PEM_NAMES = ("client.key", "client.crt", "ca.crt")
@@ -176,7 +175,7 @@ def _format_time(seconds: float) -> str:
 
 
 def _call(server: str, method: str, request: Any) -> Any:
-    address = addresses_of(server)[0]
+    address = wait_for_address(server, TIMEOUT_S)
     with open_channel(address) as channel:
         stub = KeyServiceStub(channel)  # type: ignore[no-untyped-call]
         reply = RetryPolicy(lambda: address, TIMEOUT_S).call(lambda _: getattr(stub, method)(request))

@@ -1,4 +1,4 @@
-"""The command `launch`: starts a server, one worker on each machine, and the client, for a script or a job file.
+"""The command `launch`: starts a server and the processes that compute, for a program, a script or a job file.
 
 `check` launches a script in several ways.
 """
@@ -36,11 +36,20 @@ def _option(metavar: str, text: str, default: str | bool = False) -> typer.model
 
 
 def launch(
-    file: Annotated[str, typer.Argument(metavar="FILE", help="A script that calls join, or a job file (.toml).")],
-    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGUMENTS", help="Passed to the script.")] = None,
+    file: Annotated[
+        str, typer.Argument(metavar="FILE", help="A script that calls join, a job file (.toml), or a program.")
+    ],
+    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGUMENTS", help="Passed to the file.")] = None,
+    program: Annotated[
+        bool, typer.Option("--program", help="FILE is a program that pulls and pushes with ps.connect.")
+    ] = False,
     processes: Annotated[
         str,
-        _option("N|auto", "Processes on each machine. auto: one per GPU, or per core (a script: at most 4).", "auto"),
+        _option(
+            "N|auto",
+            "Processes on each machine. auto: one per GPU, or per core (a script: at most 4).",
+            "auto; for a program, 1",
+        ),
     ] = "",
     hosts: Annotated[str, _option("A,B,C", "Compute on these machines, over ssh. localhost is this one.")] = "",
     server: Annotated[
@@ -57,7 +66,7 @@ def launch(
         int, typer.Option(min=0, metavar="N", help="Scripts: parts of a batch.", show_default="one for each process")
     ] = 0,
     threads: Annotated[
-        int, typer.Option(min=1, metavar="N", help="Scripts: threads of each process. The bits depend on it.")
+        int, typer.Option(min=1, metavar="N", help="Scripts, programs: threads of each process. They change the bits.")
     ] = 1,
     continue_from: Annotated[str, _option("ID", "Scripts: continue from this earlier run, although it differs.")] = "",
     hang_limit: Annotated[
@@ -70,13 +79,14 @@ def launch(
     as_json: Annotated[bool, typer.Option("--json", help="Job files: print the result as JSON.")] = False,
     insecure: Annotated[bool, typer.Option("--insecure", help="Turn off encryption and the key.")] = False,
 ) -> None:
-    """Run a script or a job file, here or on other machines.
+    """Run a program, a script or a job file, here or on other machines.
 
     Options come before the file. Under srun, mpirun, torchrun or Kubernetes, all their processes train together.
     Processes that are killed are restarted. After an interruption, the same command continues.
     """
     from paramserver.client.script import default_run, script_job
     from paramserver.training.runs.launch import Launch
+    from paramserver.training.runs.launched_program import launch_program
     from paramserver.training.runs.launched_run import launch_job
     from paramserver.training.runs.launched_script import launch_script, submit_script
     from paramserver.training.runs.same_job import numbered_folders, numbered_run
@@ -94,7 +104,11 @@ def launch(
     if is_job_file and arguments:
         raise RequestError(f"a job file takes no arguments, but {arguments[0]!r} follows it: options come before it")
     if is_job_file:
-        _refuse(script_options, "is not for a job file")
+        _refuse(script_options | {"--program": program}, "is not for a job file")
+    elif program:
+        _refuse(script_options | job_file_options | {"--threads": False}, "is not for a program")
+        _refuse({"--processes auto": processes == "auto"}, "is not for a program, whose ranks divide its data")
+        _refuse({"--server": server}, "is not for a program: for a running server, start each rank with `python`")
     else:
         _refuse(job_file_options, "is not for a script")
     if server:
@@ -140,7 +154,9 @@ def launch(
         settings = {"name": name, "threads": threads, "continue_from": continue_from, "hang_s": hang_limit}
         job = script_job(file, arguments, module=module, shards=shards, **settings)
         try:
-            if server:
+            if program:
+                launch_program(plan, job, partial(_print_how_to_follow, plan))
+            elif server:
                 submit_script(plan, job, server, bool(processes), detach)
             else:
                 launch_script(plan, job, partial(_print_how_to_join, plan))
@@ -191,10 +207,16 @@ def _refuse(options: Mapping[str, object], reason: str) -> None:
             raise RequestError(f"{option} {reason}")
 
 
+def _print_how_to_follow(plan: Launch) -> None:
+    from paramserver.training.runs.launch import ADDRESS_FILE
+
+    _print_notice(f"to follow the run: paramserver watch --server @{plan.run / ADDRESS_FILE}")
+
+
 def _print_how_to_join(plan: Launch) -> None:
     from paramserver.training.runs.launch import ADDRESS_FILE, KEY_FILE
 
-    _print_notice(f"to follow the run: paramserver watch --server @{plan.run / ADDRESS_FILE}")
+    _print_how_to_follow(plan)
     if not plan.is_open:
         return
     command = f"paramserver work --accept-code --once --server {(plan.run / ADDRESS_FILE).read_text(encoding='utf-8')}"

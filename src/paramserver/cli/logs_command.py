@@ -14,7 +14,7 @@ import typer
 
 from paramserver.cli.server_commands import JobName, Server, open_job_client
 from paramserver.client.connection.client import FINAL_STATES
-from paramserver.training.client import Client
+from paramserver.training.client import RunClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.states import enum_name
 from paramserver.wire.logs import NOTICE_PREFIX
@@ -39,7 +39,7 @@ def logs(
         first = client.output(all=show_all)
         if follow and not _has_ended(first):
             # The server has answered once, so wait for it if it restarts.
-            client.absent_s = Client.absent_s
+            client.absent_s = RunClient.absent_s
             pieces = _follow(client, first, show_all)
         else:
             pieces = _read_stored(client, first, show_all)
@@ -58,7 +58,7 @@ def _has_ended(reply: pb.ReadOutputResponse) -> bool:
     return enum_name(pb.JobState, reply.job.state) in FINAL_STATES
 
 
-def _read_stored(client: Client, reply: pb.ReadOutputResponse, show_all: bool) -> Iterator[pb.Output]:
+def _read_stored(client: RunClient, reply: pb.ReadOutputResponse, show_all: bool) -> Iterator[pb.Output]:
     """Yield the output that the server had at its first reply."""
     if not reply.output:
         print(f"the server has no output of job {reply.job.name}", file=sys.stderr)
@@ -69,7 +69,7 @@ def _read_stored(client: Client, reply: pb.ReadOutputResponse, show_all: bool) -
         yield from reply.output
 
 
-def _follow(client: Client, reply: pb.ReadOutputResponse, show_all: bool) -> Iterator[pb.Output]:
+def _follow(client: RunClient, reply: pb.ReadOutputResponse, show_all: bool) -> Iterator[pb.Output]:
     """Yield the output from the server's first reply until the job has ended."""
     if reply.job.state == pb.JOB_STATE_WAITING:
         print(f"job {reply.job.name} waits for its turn", file=sys.stderr)

@@ -127,7 +127,7 @@ def evaluate(
         raise RequestError("--trust needs DATA, because a job's test data could be any file: name them, or use --base")
     elif run is None or server:
         with open_job_client(run or "", choose_server(context, server)) as client:
-            metrics = client.evaluate(base)
+            metrics = client.evaluate(base=base)
     else:
         raise RequestError(f"give the data to score the model on, as in: paramserver evaluate {run} test.csv")
     if as_json:

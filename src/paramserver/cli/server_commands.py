@@ -17,7 +17,7 @@ from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.ownership import check_job_ownership
 from paramserver.client.connection.status import Status
 from paramserver.client.results import fetch_into_empty_folder
-from paramserver.training.client import Client
+from paramserver.training.client import RunClient
 from paramserver.training.progress.stderr import progress_on_stderr, transfers_on_stderr
 from paramserver.wire.command_line import server_option
 from paramserver.wire.errors import JobFailed, NotReady, RequestError
@@ -40,9 +40,9 @@ RECENT_JOBS = 20
 
 
 @contextmanager
-def open_job_client(job: str, server: str) -> Iterator[Client]:
+def open_job_client(job: str, server: str) -> Iterator[RunClient]:
     """Yield a client whose calls refer to a job, and wait no longer than `TIMEOUT_S` for the server."""
-    with Client(server, TIMEOUT_S) as client:
+    with RunClient(server, TIMEOUT_S) as client:
         client.absent_s = TIMEOUT_S
         if job:
             client.follow(job)
@@ -57,7 +57,7 @@ def jobs(
     as_json: AsJson = False,
 ) -> None:
     """List the jobs of a server, in the order in which they run."""
-    with Client(server, TIMEOUT_S) as client:
+    with RunClient(server, TIMEOUT_S) as client:
         summaries = client.jobs()
     hidden = 0 if show_all or as_json else max(0, sum(job.state in FINAL_STATES for job in summaries) - RECENT_JOBS)
     if as_json:
@@ -72,7 +72,7 @@ def jobs(
 
 def status(job: JobName = "", server: Server = "", timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
     """Show a job and the workers of a server."""
-    with Client(server, timeout) as client:
+    with RunClient(server, timeout) as client:
         reply = client.status(job)
     if as_json:
         print_json(summary(reply))
@@ -88,7 +88,7 @@ def watch(
         typer.Option(
             metavar="S",
             help="Seconds to wait if the server does not answer.",
-            show_default=f"{TIMEOUT_S:g} at the start, then {Client.absent_s:g}",
+            show_default=f"{TIMEOUT_S:g} at the start, then {RunClient.absent_s:g}",
         ),
     ] = None,
     as_json: AsJson = False,
@@ -98,7 +98,7 @@ def watch(
     The exit status is 1 if the job failed or was stopped.
     """
     last_status = Status()
-    with Client(server, TIMEOUT_S if timeout is None else timeout) as client, progress_on_stderr(server) as progress:
+    with RunClient(server, TIMEOUT_S if timeout is None else timeout) as client, progress_on_stderr(server) as progress:
         if timeout is not None:
             client.absent_s = timeout
         try:
@@ -145,7 +145,7 @@ def export(
     from paramserver.wire.tensors.layout import theta_sha256
 
     if out.is_dir() or not out.suffix:
-        with Client(server, TIMEOUT_S) as client, transfers_on_stderr():
+        with RunClient(server, TIMEOUT_S) as client, transfers_on_stderr():
             chosen_job = client.output(job).job
             check_job_ownership(job, chosen_job, client.address)
             if not (fetched := fetch_into_empty_folder(client, chosen_job.job_id, out)):
@@ -156,7 +156,7 @@ def export(
         print_answer(as_json, {"files": files}, *map(printable, files))
         return
     check_format(out)
-    with Client(server, TIMEOUT_S) as client, transfers_on_stderr():
+    with RunClient(server, TIMEOUT_S) as client, transfers_on_stderr():
         status, theta, version = client.result(job, file=out)
     epoch = status.best.epoch if status.HasField("best") and status.best.version == version else None
     scaling = out.with_name(f"{out.stem}.scaling.npz")
@@ -244,7 +244,7 @@ def backup(
 
 def checkpoint(server: Server = "") -> None:
     """Make the server write a snapshot of the job now."""
-    with Client(server, TIMEOUT_S) as client:
+    with RunClient(server, TIMEOUT_S) as client:
         saved = client.checkpoint()
     print(f"{saved.file}: version {saved.version}", f"θ sha256 {saved.theta_sha256 or '–'}", sep="\n")
 
@@ -262,7 +262,7 @@ def resume(
 ) -> None:
     """Continue a stopped or failed job. It waits behind the jobs that are already in the queue."""
     with open_job_client(job, server) as client:
-        if not client.resume(None, job):
+        if not client.resume(job):
             raise NotReady(f"the server has no snapshot of job {job}: run its `paramserver train` command again")
         reply = client.status(job)
     print(f"job {reply.name} {describe_state(reply)}")
@@ -276,7 +276,7 @@ def delete(
 
     This cannot be undone. Backups, run directories and the workers' copies of the job's files stay.
     """
-    with Client(server, TIMEOUT_S) as client:
+    with RunClient(server, TIMEOUT_S) as client:
         client.delete(job)
     print(f"job {job} is deleted")
 

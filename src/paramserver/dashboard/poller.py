@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from paramserver.client.connection.client import ControlClient
+from paramserver.client.connection.internal import InternalClient
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.dashboard.overview import OpenedJob, Overview, with_answer, with_error, with_job
 from paramserver.v1 import paramserver_pb2 as pb
@@ -51,7 +51,7 @@ class Poller:
         self._timeout_s = timeout_s
         #: The newest view. It is replaced, never changed.
         self.view = Overview(server=server)
-        self._client: ControlClient | None = None
+        self._client: InternalClient | None = None
         self._jobs_at = -math.inf
         #: When a page last asked for each job. The thread of the web server writes to it.
         self._asked_at: dict[str, float] = {}
@@ -74,7 +74,7 @@ class Poller:
                 del self._asked_at[job_id]
         self._opened = {job_id: self._opened.get(job_id, OpenedJob()) for job_id in self._asked_at.copy()}
         try:
-            self._client = client = self._client or ControlClient(self.view.server, self._timeout_s)
+            self._client = client = self._client or InternalClient(self.view.server, self._timeout_s)
             client.absent_s = self._timeout_s
             status, timeline = client.overview(
                 max(MIN_ROUNDS * shards, min(TIMELINE_ROUNDS * shards, MAX_SPANS)), MAX_CURVE_POINTS
@@ -103,7 +103,7 @@ class Poller:
         self._client = None
         self._jobs_at = -math.inf
 
-    def _jobs(self, client: ControlClient, status: Status) -> Sequence[JobSummary]:
+    def _jobs(self, client: InternalClient, status: Status) -> Sequence[JobSummary]:
         before = self.view.status
         now = time.monotonic()
         is_same = all(getattr(before, name) == getattr(status, name) for name in ("job_id", "state", "waiting_jobs"))
@@ -112,7 +112,7 @@ class Poller:
         self._jobs_at = now
         return client.jobs()
 
-    def _details(self, client: ControlClient, job_id: str) -> OpenedJob:
+    def _details(self, client: InternalClient, job_id: str) -> OpenedJob:
         opened = self._opened[job_id]
         is_current = job_id == self.view.status.job_id
         if (summary := next((each for each in self.view.jobs if each.job_id == job_id), None)) is None:
@@ -128,7 +128,7 @@ class Poller:
         return opened
 
 
-def _with_new_output(opened: OpenedJob, client: ControlClient, job_id: str) -> OpenedJob:
+def _with_new_output(opened: OpenedJob, client: InternalClient, job_id: str) -> OpenedJob:
     for _ in range(_MAX_OUTPUT_READS):
         try:
             pieces = client.output(job_id, opened.last_piece).output

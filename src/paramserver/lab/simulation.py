@@ -40,7 +40,8 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
 from paramserver.wire.tensors.layout import Array, Layout, pack
 from paramserver.wire.transport.framing import Message, frame
-from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.compute import GradientComputation, shard_gradient
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.runner import Compute
 
 #: Seconds for a step: always the same, one of several at random, or drawn by a function.
@@ -268,7 +269,7 @@ class SimulatedClient(InProcessClient):
             # A worker will never return, so advance the clock past the server's timeout.
             self._time.now += 2 * PATIENCE_S
             self._training.tick()
-        self.stop("no simulated worker can go on")
+        self.stop(reason="no simulated worker can go on")
 
     def _moment(self) -> Moment:
         controller = self._training.controller

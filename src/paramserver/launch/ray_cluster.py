@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Self
 
 from paramserver.client.connection.client import ControlClient
+from paramserver.client.connection.internal import InternalClient
 from paramserver.client.project import with_project
 from paramserver.client.script import default_run, run_script, script_job
 from paramserver.launch.local.cluster import check_counts
@@ -106,7 +107,7 @@ class RayCluster:
         Raises:
             JobFailed: if the script fails.
         """
-        with ControlClient(self) as client:
+        with InternalClient(self) as client:
             run_script(client, with_project(script_job(str(script), arguments)), default_run(str(script), arguments))
 
     def __enter__(self) -> Self:

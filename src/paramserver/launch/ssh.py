@@ -1,34 +1,44 @@
-"""Runs a rank on each of several hosts, over the system's `ssh`. On a host, this module is the program.
+"""Runs a rank on each of several hosts, over the system's `ssh`. On a host, this module is the main one.
 
-The leader writes one line to the program's standard input, with the key. The rank ends when that input is closed, so it
-cannot outlive the leader.
+The leader writes one line to its standard input, with the key. The rank ends when that input is closed, so it
+cannot outlive the leader. The output of a user's program comes back as lines of JSON on the standard output.
 """
 
 from __future__ import annotations
 
+import base64
+import io
 import json
 import logging
 import os
 import shlex
 import shutil
+import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from importlib.metadata import version
 from pathlib import Path
+from typing import Any, cast
 
 from paramserver.launch.local.processes import STOP_GRACE_S, stop_processes, wait_until
 from paramserver.launch.ranks.leader import Leader
+from paramserver.launch.ranks.program import Program, ProgramProcesses, show_output
 from paramserver.launch.ranks.rank import Rank, describe
+from paramserver.models.files.archive import Archive, unpack
 from paramserver.system.processes import start_command
 from paramserver.system.signals import exit_now
 from paramserver.system.supervisor import Supervised, Supervisor
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError, Unreachable
+from paramserver.wire.job.file_names import list_names
+from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import use_no_key
 from paramserver.wire.versions import PROTOCOL
+from paramserver.worker.project import close_project, install_project
+from paramserver.worker.supervision.pipes import NOTICE
 
 log = logging.getLogger(__name__)
 
@@ -62,11 +72,22 @@ class SshProcess(Supervised):
             remote = shlex.join(["exec", "sh", "-c", _FIND_PYTHON, sys.executable])
             command = ["ssh", "-T", *(f"-o{option}" for option in _SSH_OPTIONS), "--", self.name, remote]
         with self._log.open("wb") as errors:
-            process = start_command(command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=errors)
-        assert process.stdin is not None
-        with suppress(OSError):
-            process.stdin.write(json.dumps(self._setup).encode() + b"\n")
+            process = start_command(command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors)
+        self.thread = threading.Thread(target=self._communicate, args=(process,), name=self.name, daemon=True)
+        self.thread.start()
         return process
+
+    def _communicate(self, process: subprocess.Popen[bytes]) -> None:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        with suppress(OSError, ValueError):
+            process.stdin.write(json.dumps(self._setup).encode() + b"\n")
+        with io.BufferedReader(cast(io.RawIOBase, process.stdout)) as lines:
+            for line in lines:
+                # Skip other lines, such as keepalives and what a login script prints.
+                with suppress(ValueError, TypeError, KeyError):
+                    rank, stream, text = json.loads(line)["output"]
+                    show_output(self._log.parent, rank, stream, text.encode("latin-1"))
 
     def start_again(self) -> None:
         """Start a new process after the last one has ended."""
@@ -93,8 +114,16 @@ class SshProcess(Supervised):
         return f"{self.name}: {error_output or super().exit_reason()}"
 
 
-def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, processes: int, restarts: int) -> None:
-    """Run a rank on each host until the leader ends, and wait until all have reported.
+def start_hosts(
+    leader: Leader,
+    names: Sequence[str],
+    logs: Path,
+    base: Path,
+    processes: int,
+    restarts: int,
+    program: Program | None = None,
+) -> None:
+    """Run a rank on each host until the leader ends, and wait until all have reported. A `program` has its archive.
 
     Raises:
         RequestError: if a host cannot be used.
@@ -109,11 +138,14 @@ def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, pr
         "addresses": leader.listen_for_ranks(),
     }
     setup |= {"base": str(base), "processes": processes, "restarts": restarts}
+    if program is not None:
+        archive = base64.b64encode(program.command.archive).decode()
+        setup["program"] = {"command": program.command.to_json(), "workers": program.workers, "archive": archive}
 
     def stop() -> None:
         for host in hosts:
             host.close_input()
-        wait_until(lambda: not any(host.alive for host in hosts), timeout_s=3 * STOP_GRACE_S)
+        wait_until(lambda: not any(host.alive or host.thread.is_alive() for host in hosts), timeout_s=3 * STOP_GRACE_S)
 
     def check_start() -> None:
         for host in hosts:
@@ -122,6 +154,9 @@ def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, pr
 
     def check() -> None:
         usable = [supervisor.keep_running(host) for host in hosts]
+        if leader.needs_all_ranks and not all(usable):
+            lost = hosts[usable.index(False)]
+            raise JobFailed(f"{lost.exit_report()}\nNo other host can take over its ranks; the same command continues")
         if not any(usable):
             raise JobFailed("\n".join(["no host is left:", *(host.exit_report() for host in hosts)]))
 
@@ -137,6 +172,49 @@ def _version() -> str:
     return f"{version('paramserver')} (protocol {PROTOCOL})"
 
 
+@contextmanager
+def _program_of(setup: dict[str, Any]) -> Iterator[ProgramProcesses | None]:
+    """Yield the processes of the program that the leader has sent; None if there is none.
+
+    The program runs in the host's own folder if that has the same code, and all other files of the project. Otherwise
+    it runs in a copy. In both cases, a host's own data comes before the files that were sent.
+    """
+    if (sent := setup.get("program")) is None:
+        yield None
+        return
+    base = Path(setup["base"])
+    program = Program(Job.from_json(sent["command"]).in_folder(base), setup["processes"], sent["workers"])
+    project = unpack(base64.b64decode(sent["archive"]))
+    code = {name for name in project.files if name.endswith(".py") or name == program.command.task.use}
+    present = {name for name in project.files if os.path.isfile(base / name)}
+    differing = {name for name in present if not _has_content(base / name, project.files[name][0])}
+
+    def notify(text: str) -> None:
+        _send_output(setup["rank"] * program.processes, NOTICE, f"{text}\n".encode(errors="replace"))
+
+    if own := sorted((differing - code) & project.digests.keys()):
+        notify(f"{socket.gethostname()} uses its own version of {list_names(own)}")
+    copy = None
+    if differing & code or project.files.keys() - present:
+        files = {name: file for name, file in project.files.items() if name in code or name not in present}
+        copy = install_project(f"{base} {program.id}", Archive(files, project.stayed), base)
+    try:
+        yield ProgramProcesses(program, setup["rank"], setup["restarts"], _send_output, copy)
+    finally:
+        if copy is not None and (left := close_project(copy)):
+            notify(left)
+
+
+def _has_content(file: Path, content: bytes) -> bool:
+    with suppress(OSError):
+        return file.stat().st_size == len(content) and file.read_bytes() == content
+    return False
+
+
+def _send_output(rank: int, stream: int, lines: bytes) -> None:
+    print(json.dumps({"output": [rank, stream, lines.decode("latin-1")]}), flush=True)
+
+
 def main() -> None:
     """Run the rank of this host."""
     setup = json.loads(sys.stdin.buffer.readline())
@@ -147,14 +225,14 @@ def main() -> None:
         use_no_key()
     listener = threading.Thread(target=os.read, args=(sys.stdin.fileno(), 1), daemon=True)
     listener.start()
-    with TemporaryFolder() as folder:
+    with TemporaryFolder() as folder, _program_of(setup) as program:
         (folder / "logs").mkdir()
         # Data that is not sent with the job must have the same path here as on the leader's machine.
         base = Path(setup["base"]) if os.path.isdir(setup["base"]) else folder / "logs"
         os.chdir(base)
         member = describe(setup["rank"], setup["processes"], folder)
         leader = (setup["addresses"], setup["key"])
-        with Rank(member, lambda: leader, folder, base, 1, setup["restarts"]) as rank:
+        with Rank(member, lambda: leader, folder, base, 1, setup["restarts"], program) as rank:
             while not wait_until(lambda: not listener.is_alive(), rank.check, timeout_s=STOP_GRACE_S):
                 # Print a blank line as a keepalive: sshd notices a broken connection only when it has something to
                 # send.

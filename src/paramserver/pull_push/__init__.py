@@ -1,1 +1,1 @@
-"""`ps.connect` and `ps.read`: plain pull and push, for a program that has its own data and its own loop."""
+"""`ps.connect`: plain pull and push, for a program that has its own data and its own loop."""

@@ -4,22 +4,53 @@ from __future__ import annotations
 
 import math
 import reprlib
-from collections.abc import Collection, Mapping
+import sys
+from collections.abc import Collection, ItemsView, Iterable, Iterator, Mapping
 from numbers import Integral
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from paramserver.models.model import as_numpy, checked_loss
 from paramserver.system.mapped_files import mapping_of, row_blocks
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, NotFinite, RequestError, did_you_mean
-from paramserver.wire.limits import MAX_PROGRAM_SAMPLES
+from paramserver.wire.limits import MAX_PROGRAM_SAMPLES, MAX_SELECTED_KEYS
 from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, is_ascending, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array, is_finite
-from paramserver.worker.compute import Gradient
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
+from paramserver.worker.exchange.gradient import Gradient
 
 NO_KEYS: Keys = np.empty(0, np.int64)
+
+#: Values by name: a dict, or pairs such as those of PyTorch's `named_parameters()`.
+Named = Mapping[str, Any] | Iterable[tuple[str, Any]]
+
+
+def by_name(label: str, values: Named) -> Mapping[str, Any]:
+    """Return values as a mapping; raise `ModelError` if they are neither that nor pairs with different names."""
+    mapping: Any = values
+    if isinstance(values, Iterator | ItemsView | list):
+        pairs = list(values)
+        if all(isinstance(pair, tuple) and len(pair) == 2 and isinstance(pair[0], str) for pair in pairs):
+            mapping = dict(pairs) if len(dict(pairs)) == len(pairs) else pairs
+    check_mapping(label, mapping, '{"w": np.zeros(3)}')
+    return cast(Mapping[str, Any], mapping)
+
+
+def _is_torch_tensor(value: Any) -> bool:
+    # A program that has such a tensor has imported PyTorch itself.
+    return isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ()))
+
+
+def _as_numpy(label: str, value: Any) -> Any:
+    """Like `as_numpy`. A PyTorch tensor may also be sparse, need gradients, or be on another device."""
+    if not _is_torch_tensor(value):
+        return as_numpy(value)
+    try:
+        return value.detach().to_dense().cpu().numpy()
+    except (TypeError, RuntimeError) as error:
+        raise ModelError(f"{label} cannot be converted to a float32 or float64 array: {error}") from None
 
 
 def dtype_of(init: Mapping[str, Any], tables: Collection[str]) -> str:
@@ -29,11 +60,14 @@ def dtype_of(init: Mapping[str, Any], tables: Collection[str]) -> str:
         RequestError: if the arrays have different types, or one that a job cannot have.
     """
     integers = {name for table in tables for name in (tensor_names(table)[0], versions_name(table))}
-    arrays = {name: as_numpy(value) for name, value in init.items() if name not in integers}
+    arrays = {name: _as_numpy(f"init {name!r}", value) for name, value in init.items() if name not in integers}
     names_by_type = {array.dtype.name: name for name, array in arrays.items() if hasattr(array, "dtype")}
     if len(names_by_type) > 1 or not names_by_type.keys() <= {"float32", "float64"}:
         types = " and ".join(f"{name!r} is {dtype}" for dtype, name in names_by_type.items())
-        raise RequestError(f"in init, {types}, but θ must be all float32 or all float64: convert it, or pass dtype=")
+        advice = "convert it, or pass dtype="
+        if any(_is_torch_tensor(init[name]) and not init[name].is_floating_point() for name in arrays):
+            advice = "pass model.named_parameters(), because the buffers in a state_dict() have no gradients"
+        raise RequestError(f"in init, {types}, but θ must be all float32 or all float64: {advice}")
     return next(iter(names_by_type), "float64" if arrays else "float32")
 
 
@@ -91,8 +125,9 @@ def _finite_copy(name: str, value: Any, dtype: str) -> Array:
 
 
 def _as_numeric_array(label: str, value: Any) -> Array:
+    converted = _as_numpy(label, value)
     try:
-        array = np.asarray(as_numpy(value))
+        array = np.asarray(converted)
     except ValueError:
         array = np.asarray(None)
     if array.dtype.kind not in "iuf" or np.ma.is_masked(value):
@@ -101,15 +136,33 @@ def _as_numeric_array(label: str, value: Any) -> Array:
 
 
 def checked_keys(table: str, keys: Any) -> Keys:
-    """Return a copy of keys of any shape, as int64. Keys of type uint64, such as hashes, keep their bits.
+    """Return a copy of keys of any shape, as int64. Unsigned keys, such as hashes, keep their 64 bits.
 
     Raises:
-        ModelError: if they are not whole numbers.
+        ModelError: if they are not whole numbers, or need more bits.
     """
+    if not hasattr(keys, "dtype") and (unsigned := _as_unsigned(table, keys)) is not None:
+        return unsigned.astype(np.int64)
     array = _as_numeric_array(f"the list of keys for table {table!r}", keys)
     if array.size and array.dtype.kind == "f":
         raise ModelError(f"the keys for table {table!r} have the type {array.dtype}, but must be 64-bit integers")
     return array.astype(np.int64, order="C")
+
+
+def _as_unsigned(table: str, keys: Any) -> Array | None:
+    """Return Python integers as uint64 if numpy has no integer type for them, as for `[5, 2**63]`; otherwise None."""
+    try:
+        if np.asarray(keys).dtype.kind not in "fO":
+            return None
+    except ValueError:
+        return None
+    objects = np.array(keys, object)
+    if not all(isinstance(key, Integral) for key in objects.flat):
+        return None
+    for key in map(int, objects.flat):
+        if not -(2**63) <= key < 2**64:
+            raise ModelError(f"the key {key} for table {table!r} has more than 64 bits: use key % 2**64")
+    return np.array([int(key) % 2**64 for key in objects.flat], np.uint64).reshape(objects.shape)
 
 
 def parse_row_keys(rows: Any) -> dict[str, DistinctKeys]:
@@ -120,6 +173,18 @@ def parse_row_keys(rows: Any) -> dict[str, DistinctKeys]:
     """
     check_mapping("rows", rows, '{"table": keys}')
     return {name: DistinctKeys.of(checked_keys(name, keys)) for name, keys in rows.items()}
+
+
+def select_rows(wanted: Mapping[str, DistinctKeys]) -> pb.Selection:
+    """Return the request for the rows of these keys; raise `RequestError` if they are too many."""
+    if (count := sum(each.keys.size for each in wanted.values())) > MAX_SELECTED_KEYS:
+        raise RequestError(f"rows has {count:,} keys, but one read can have {MAX_SELECTED_KEYS:,}: read them in parts")
+    return pb.Selection(keys={name: each.keys.tobytes() for name, each in wanted.items()})
+
+
+def spread_rows(wanted: Mapping[str, DistinctKeys], rows: Mapping[str, Array]) -> dict[str, Array]:
+    """Turn the rows of the distinct keys, shape (n, dim), into new arrays of the shape `(*keys.shape, dim)`."""
+    return {name: keys.spread(rows[name]).copy() for name, keys in wanted.items()}
 
 
 def check_mapping(label: str, value: Any, example: str) -> None:
@@ -158,7 +223,7 @@ def write_gradient(
         )
     # Convert to a Python int, because a numpy integer would promote the products to float64.
     samples = int(samples)
-    loss = math.nan if loss is None else checked_loss(loss)
+    loss = math.nan if loss is None else checked_loss(loss.detach() if _is_torch_tensor(loss) else loss)
     if not isinstance(gradient, dict) or gradient.keys() != out.keys():
         _check_gradient_names(gradient, out, tables)
     rows = {}
@@ -180,7 +245,6 @@ def write_gradient(
 
 
 def _check_gradient_names(gradient: Any, tensors: Collection[str], tables: Collection[str]) -> None:
-    check_mapping("the gradient", gradient, '{"w": array}')
     check_names("tensor or table", gradient, dict.fromkeys([*tensors, *tables]))
     for name in tensors:
         if name not in gradient:
@@ -188,7 +252,7 @@ def _check_gradient_names(gradient: Any, tensors: Collection[str], tables: Colle
 
 
 def _checked_gradient(name: str, value: Any, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
-    array = value if type(value) is np.ndarray else _as_numeric_array(f"gradient {name!r}", value)
+    array = value if type(value) is np.ndarray else _converted_gradient(name, value)
     if not hasattr(value, "dtype"):
         # Convert Python numbers and lists silently, since they have no dtype of their own.
         array = array.astype(dtype)
@@ -200,6 +264,17 @@ def _checked_gradient(name: str, value: Any, shape: tuple[int, ...], dtype: np.d
             "create the job with another dtype"
         )
     return array
+
+
+def _converted_gradient(name: str, value: Any) -> Array:
+    if value is None:
+        raise ModelError(
+            f"gradient {name!r} is None. Call backward() first, and leave frozen parameters out of init and push. If "
+            "this step has not used the parameter, push zeros"
+        )
+    if _is_torch_tensor(value) and isinstance(value, sys.modules["torch"].nn.Parameter):
+        raise ModelError(f"gradient {name!r} is a parameter of the model: push its .grad")
+    return _as_numeric_array(f"gradient {name!r}", value)
 
 
 def _check_finite(name: str, values: Array, scaled: Array) -> None:

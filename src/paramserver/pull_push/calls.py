@@ -13,18 +13,17 @@ import grpc
 
 from paramserver.client.connection.pulled import assemble
 from paramserver.client.connection.retry import RetryPolicy, open_channel
+from paramserver.pull_push.arrays import select_rows
 from paramserver.pull_push.forks import check_not_forked
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.v1.paramserver_pb2_grpc import ProgramServiceStub
+from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, ProgramServiceStub
 from paramserver.wire.errors import NotReady, RequestError, Unreachable, from_rpc_error
 from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import MAX_SELECTED_KEYS
-from paramserver.wire.security.keys import key_file, own_key
 from paramserver.wire.security.printable import make_printable
 from paramserver.wire.tensors.embeddings import tensor_names
 from paramserver.wire.tensors.layout import Array
-from paramserver.wire.transport.address import Server, addresses_of, likely_cause
+from paramserver.wire.transport.address import Server, addresses_of
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
 
 log = logging.getLogger(__name__)
@@ -37,7 +36,8 @@ LOG_WAIT_AFTER_S = 2.0
 #: The same reason for waiting is logged again after this many seconds.
 REMINDER_INTERVAL_S = 60.0
 
-_RETRY_DELAY_S = 0.1
+#: The pause before a call is repeated.
+RETRY_DELAY_S = 0.1
 
 
 class Calls:
@@ -52,20 +52,12 @@ class Calls:
         self._logged_at: dict[str, float] = {}
         #: The addresses of all servers, the coordinator first.
         self.addresses = self.retry(lambda: addresses_of(server), Unreachable)
-        self.retry(self._check_key_exists, Unreachable)
         self._connect()
-
-    def _check_key_exists(self) -> None:
-        """Raise `Unreachable` if there is neither a key nor a server. The first start of a server creates the key."""
-        try:
-            own_key(self.addresses[0])
-        except RequestError:
-            if not key_file().exists() and (cause := likely_cause(self.addresses[0])):
-                raise Unreachable(f"no server answers at {self.addresses[0]}: {cause}") from None
 
     def _connect(self) -> None:
         self._channel = open_channel(self.addresses[0])
         self._stub: Any = ProgramServiceStub(self._channel)  # type: ignore[no-untyped-call]
+        self._control: Any = ControlServiceStub(self._channel)  # type: ignore[no-untyped-call]
 
     def _reconnect(self) -> None:
         self.close()
@@ -97,7 +89,7 @@ class Calls:
                 if time.monotonic() >= began + self.timeout_s:
                     raise
                 self.log_wait(f"waiting: {error}", began)
-            time.sleep(_RETRY_DELAY_S)
+            time.sleep(RETRY_DELAY_S)
 
     def log_wait(self, message: str, began: float) -> None:
         """Log why the program has waited since `began`, unless the wait is short or the reason is not new."""
@@ -139,18 +131,13 @@ class Calls:
         request.user = user_and_host()
         return bool(self._call(lambda: self._stub.StopProgram(request)).has_ended)
 
-    def read(self, job: str, selection: pb.Selection | None) -> tuple[dict[str, Array], int]:
-        """Return θ or a part of it, and its version."""
-        request = pb.ReadProgramRequest(job_id=job, selection=selection)
-        pulled = self._call(lambda: assemble(each.chunk for each in self._stub.ReadProgram(request)))
+    def read(self, job: str, selection: pb.Selection) -> tuple[dict[str, Array], int]:
+        """Return a part of θ, and its version."""
+        request = pb.PullRequest(job_id=job, selection=selection)
+        pulled = self._call(lambda: assemble(self._control.Pull(request)))
         return pulled.theta, pulled.version
 
     def read_rows(self, job: str, wanted: Mapping[str, DistinctKeys]) -> tuple[dict[str, Array], int]:
         """Return the rows of the distinct keys by table, shape (n, dim), and their version."""
-        if (count := sum(each.keys.size for each in wanted.values())) > MAX_SELECTED_KEYS:
-            raise RequestError(
-                f"rows has {count:,} keys, but one read can have {MAX_SELECTED_KEYS:,}: read them in parts"
-            )
-        keys = {name: each.keys.tobytes() for name, each in wanted.items()}
-        theta, version = self.read(job, pb.Selection(keys=keys))
+        theta, version = self.read(job, select_rows(wanted))
         return {name: theta[tensor_names(name)[1]] for name in wanted}, version

@@ -7,21 +7,26 @@ import math
 import secrets
 from collections.abc import Mapping
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
-from numpy.typing import ArrayLike
 
 from paramserver.models.loading.user_code import check_may_start
-from paramserver.pull_push.arrays import check_mapping, dtype_of, first_parameters
+from paramserver.pull_push.arrays import Named, by_name, check_mapping, dtype_of, first_parameters
 from paramserver.pull_push.calls import Calls
 from paramserver.pull_push.connection import Connection
+from paramserver.pull_push.environment import (
+    check_may_connect,
+    chosen_address,
+    chosen_name,
+    chosen_share,
+    is_launched,
+    note_connected,
+)
 from paramserver.pull_push.forks import allow_forks
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, RequestError
-from paramserver.wire.job.keywords import to_job_value
-from paramserver.wire.job.names import check_job_name
 from paramserver.wire.job.program import layout_of, program_job, settings_of, tables_of
 from paramserver.wire.job.schema import KEYS, Job
 from paramserver.wire.job.setting import OPERATION
@@ -35,12 +40,12 @@ log = logging.getLogger(__name__)
 
 
 def connect(
-    address: Server,
-    name: str,
+    address: Server | None = None,
+    name: str | None = None,
     *,
-    rank: int | None,
+    rank: int | Literal["auto"] | None = "auto",
     workers: int | None = None,
-    init: Mapping[str, ArrayLike] | None = None,
+    init: Named | None = None,
     tables: Mapping[str, Table] | None = None,
     steps: int | None = None,
     updates: int | None = None,
@@ -52,6 +57,9 @@ def connect(
 
     All workers pass the same arguments, apart from `rank`. They may start in any order, and before the server.
     Without `init` and `tables`, a worker only joins, and needs no other settings. docs/pull-push.md is the tutorial.
+
+    Under `paramserver launch --program`, leave out `address`, `name`, `rank` and `workers`. Their defaults are the
+    variables PARAMSERVER_SERVER (or else 127.0.0.1:50051), PARAMSERVER_NAME, PARAMSERVER_RANK and PARAMSERVER_WORKERS.
 
     Example:
         >>> import numpy as np
@@ -70,14 +78,16 @@ def connect(
         name: identifies one run. A job that was interrupted continues; one that has ended is an error.
         rank: from 0 to `workers` − 1, if each worker has its own data. None if workers are interchangeable.
         workers: the number of ranks. With `rank=None`, the maximum number that compute at the same time.
-        init: the first θ, as arrays by name, all float32 or all float64. In mode sync, the values of rank 0 count;
-            otherwise, the first to arrive. `t.keys` and `t.rows` are the first rows of a table `t`.
+        init: the first θ, as arrays by name, all float32 or all float64, or PyTorch's `named_parameters()`. In mode
+            sync, the values of rank 0 count; otherwise, the first to arrive. `t.keys` and `t.rows` are the first rows
+            of a table `t`.
         tables: embedding tables by name, whose rows are pulled and pushed by key.
         steps: the number of steps of each rank. Without it and `updates`, the job runs until it is stopped. A higher
             number extends a job.
         updates: in mode async, instead of `steps`: the number of updates from all workers together. Nobody waits for a
             slow worker. If the ranks have different data, add `weighted=True`; see docs/pull-push.md#sync-and-async.
         finished_ok: accept a job that is done or stopped; the loop then takes no step. For automatic restarts.
+            It is always true under `paramserver launch`.
         timeout_s: how long to wait for a server that does not answer, or for somebody else to create the job.
         **settings: keys of a job, such as `learning_rate`, `optimizer` and `mode`; see docs/pull-push.md#settings.
 
@@ -86,11 +96,11 @@ def connect(
         Unreachable: if no server answers within `timeout_s`.
     """
     check_may_start("connect()")
-    if not isinstance(name, str) or not name:
-        raise RequestError(f"name is {name!r:.80}, but the job needs a name, such as 'line'")
-    check_job_name(name)
-    rank = to_job_value(rank)
-    workers = to_job_value(workers)
+    check_may_connect(address)
+    address = chosen_address(address)
+    name = chosen_name(name)
+    rank, workers = chosen_share(rank, workers)
+    finished_ok = finished_ok or is_launched()
     settings |= {"steps": steps, "updates": updates}
     settings = {key: value for key, value in settings.items() if value is not None}
     if "dtype" in settings:
@@ -103,9 +113,9 @@ def connect(
             job_id, job = _join_by_name(calls, name, rank, workers, settings, finished_ok)
             initial_theta = dense = None
         else:
-            init = {} if init is None else init
+            init = by_name("init", {} if init is None else init)
             tables = {} if tables is None else tables
-            _check_parameters(init, tables)
+            _check_tables(tables)
             settings["dtype"] = settings.get("dtype") or dtype_of(init, tables)
             dense, rows = first_parameters(init, tables, settings["dtype"])
             shapes = {tensor: values.shape for tensor, values in dense.items()}
@@ -117,6 +127,7 @@ def connect(
         on_error.callback(session.close)
         connection = Connection(calls, session, name, job_id, job, rank, dense)
         on_error.pop_all()
+    note_connected()
     return connection
 
 
@@ -182,8 +193,7 @@ def _checked_workers(workers: Any, rank: Any) -> int:
     return workers
 
 
-def _check_parameters(init: Any, tables: Any) -> None:
-    check_mapping("init", init, '{"w": np.zeros(3)}')
+def _check_tables(tables: Any) -> None:
     check_mapping("tables", tables, '{"words": ps.Table(8)}')
     for name, table in tables.items():
         if not isinstance(table, Table) or table.memory:

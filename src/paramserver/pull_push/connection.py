@@ -6,12 +6,20 @@ import atexit
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Self
+from typing import Self, SupportsFloat
 
 import numpy as np
 from numpy.typing import ArrayLike
 
-from paramserver.pull_push.arrays import NO_KEYS, check_names, parse_row_keys, write_gradient
+from paramserver.pull_push.arrays import (
+    NO_KEYS,
+    Named,
+    by_name,
+    check_names,
+    parse_row_keys,
+    spread_rows,
+    write_gradient,
+)
 from paramserver.pull_push.calls import Calls
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.pull_push.step_source import StepSource, is_same_step
@@ -38,6 +46,7 @@ class Connection:
 
     Attributes:
         rank: this worker's rank. With `rank=None`, the rank whose step it is computing.
+        workers: the number of ranks.
     """
 
     def __init__(
@@ -51,6 +60,7 @@ class Connection:
         init: Mapping[str, Array] | None,
     ) -> None:
         self.rank = rank
+        self.workers = job.data.shards
         self._calls = calls
         self._job_id = job_id
         self._job = job
@@ -148,8 +158,7 @@ class Connection:
             return {name: theta[name].copy() for name in self._tensor_order}
         wanted = parse_row_keys(rows)
         check_names("table", wanted, self._tables)
-        distinct = self._pull_rows(wanted)
-        return {name: keys.spread(distinct[name]).copy() for name, keys in wanted.items()}
+        return spread_rows(wanted, self._pull_rows(wanted))
 
     def _step_with_current_theta(self) -> Step | None:
         """Return a step whose θ is current; None if the job has ended."""
@@ -190,7 +199,7 @@ class Connection:
             raise JobFailed("the job has continued since this loop ended: get its current rows with ps.read")
         return rows
 
-    def push(self, gradient: Mapping[str, Any] | None, samples: int = 1, loss: float | None = None) -> None:
+    def push(self, gradient: Named | None, samples: int = 1, loss: SupportsFloat | None = None) -> None:
         """Send the gradient of the current step. You may change its arrays as soon as this returns.
 
         With `durability="log"`, this returns when the gradient is on the server's disk. If a push does not count, for
@@ -200,7 +209,7 @@ class Connection:
             gradient: the mean gradient over the examples, with the names, shapes and dtype of θ. For a table, give
                 `(keys, gradients)`, where the gradients have the shape `(*keys.shape, dim)`. Those of a repeated key
                 are added. A table may be left out. None means that this rank has no data for the step. Outside mode
-                sync, it makes no update.
+                sync, it makes no update. For PyTorch, push `{name: p.grad for name, p in model.named_parameters()}`.
             samples: the number of examples. In mode sync, and with `weighted`, the ranks count in proportion to it.
             loss: the mean loss, for the status and the dashboard.
 
@@ -225,6 +234,8 @@ class Connection:
             self._yielded_at = None
             self._is_obsolete = False
             return
+        if gradient is not None:
+            gradient = by_name("the gradient", gradient)
         version = step.version if self._pulled_version is None else self._pulled_version
         dtype = step.buffer.flat.dtype
         while step is not None:

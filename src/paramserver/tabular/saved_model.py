@@ -68,6 +68,11 @@ def read_description(folder: Path) -> tuple[Job, Encoding]:
     check_folder(folder)
     with _translate_read_errors(folder):
         job = Job.from_json((folder / JOB_FILE).read_text(encoding="utf-8"))
+        if job.is_script:
+            raise RequestError(
+                f"{folder} has the run of a script or a program, which has no model that paramserver could apply. A "
+                f"program's parameters are in {THETA_FILE} and theta.npz"
+            )
         stats = ParseDict(json.loads((folder / DATA_FILE).read_text(encoding="utf-8"))["stats"], pb.DatasetStats())
         scaling = read_tensors(folder / SCALING_FILE) if (folder / SCALING_FILE).exists() else None
         standardizer = None

@@ -5,14 +5,20 @@ The code for tables is imported by the methods that use it, so a program that on
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 
+from numpy.typing import ArrayLike
+
 from paramserver.client.connection.client import ControlClient
+from paramserver.client.connection.internal import InternalClient
 from paramserver.client.connection.ownership import check_job_ownership
 from paramserver.client.connection.status import Status
 from paramserver.models.loading.access import Access
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, RequestError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.embeddings import tensor_names
 from paramserver.wire.tensors.layout import Array
 
 
@@ -20,7 +26,7 @@ class Client(ControlClient):
     """A connection to the server at `address`, which is `host:port` or `unix:PATH`.
 
     A client submits a job, watches it and fetches its parameters. The job belongs to the server: it continues if the
-    client is closed or dies, and another client can `follow` it.
+    client is closed or dies, and another client can use it by its name or id.
 
     If the server may move, `address` is `@FILE`, a file that contains the address, or a function that returns it. Both
     are read again whenever the server does not answer. If several servers share θ, the first address is used.
@@ -33,9 +39,9 @@ class Client(ControlClient):
     Once the server has answered, or after `follow`, the calls `watch`, `pull` and `timeline` wait up to `absent_s`
     seconds, so that the server's machine can reboot. They log why they are waiting.
 
-    The server runs one job at a time, and the others wait in order. Calls refer to the job that this client has
-    submitted or that you name with `follow`, and otherwise to the server's current job. `status` describes the current
-    job unless you name another.
+    The server runs one job at a time, and the others wait in order. The first argument of a call is the name or the id
+    of a job. Without it, the call refers to the job that this client has last submitted, resumed or named with
+    `follow`, or else to the server's current job. Only `status` always defaults to the current job.
 
     Attributes:
         absent_s: seconds to wait for a server that is known to exist; 10 minutes unless you set it.
@@ -51,8 +57,8 @@ class Client(ControlClient):
         ... })
         >>> with ps.LocalCluster(workers=1) as cluster, ps.Client(cluster.address) as client:
         ...     job_id = client.submit(job)
-        ...     updates = list(client.watch())
-        ...     theta, version = client.pull()
+        ...     updates = list(client.watch(job_id))
+        ...     theta, version = client.pull(job_id)
         >>> updates[-1].state, sorted(theta)
         ('done', ['b', 'w'])
 
@@ -68,8 +74,18 @@ class Client(ControlClient):
 
         return complete(super()._prepare(job, job_id, absent_s), Access.unrestricted(job.folder), logs_method=True)
 
-    def pull(self, best: bool = False, *, file: str | Path | None = None) -> tuple[dict[str, Array], int]:
-        """Return the parameters by name, and their version.
+    def pull(
+        self,
+        job: str = "",
+        *,
+        rows: Mapping[str, ArrayLike] | None = None,
+        best: bool = False,
+        file: str | Path | None = None,
+    ) -> tuple[dict[str, Array], int]:
+        """Return the parameters of a job or a program by name, and their version. You can call this during training.
+
+        `rows` has integer keys of any shape, by the name of their table. Only these rows are then sent, and the result
+        has an array of the shape `(*keys.shape, dim)` for each of these tables.
 
         With `best`, return those with the best validation score. Before the first validation, return the current
         ones. An embedding table `t` has two entries: `t.keys`, int64 in ascending order, shape (n,), and `t.rows`,
@@ -79,46 +95,57 @@ class Client(ControlClient):
         `.safetensors` or `.npz`, the parameters are also saved there. An earlier file stays until they are complete.
 
         Raises:
-            RequestError: if a file cannot be written.
+            RequestError: if a table is unknown, or a file cannot be written.
             NotReady: if the parameters are not initialised yet.
             JobLost: if the server no longer has the job.
             ProtocolError: if the answer is incomplete or malformed.
         """
-        _, theta, version = self._pull_in_data_units(self._job_id, best, file)
-        return theta, version
+        if rows is None:
+            return self._pull_in_data_units(self._chosen(job), best, file)
+        if file is not None:
+            raise RequestError("rows cannot be combined with file, which gets all parameters")
+        return self._pull_rows(self._chosen(job), rows, best)
 
-    def _pull_in_data_units(
-        self, job_id: str, best: bool, file: str | Path | None
-    ) -> tuple[Status, dict[str, Array], int]:
-        from paramserver.tabular.saved_model import check_format, write_theta
-        from paramserver.training.results.evaluate import in_data_units
+    def _pull_rows(self, job: str, rows: Mapping[str, ArrayLike], best: bool) -> tuple[dict[str, Array], int]:
+        from paramserver.pull_push.arrays import parse_row_keys, select_rows, spread_rows
 
+        wanted = parse_row_keys(rows)
+        pulled, _ = self._pull(pb.PullRequest(job_id=job, best=best, selection=select_rows(wanted)))
+        return spread_rows(wanted, {table: pulled.theta[tensor_names(table)[1]] for table in wanted}), pulled.version
+
+    def _pull_in_data_units(self, job: str, best: bool, file: str | Path | None) -> tuple[dict[str, Array], int]:
         path = None if file is None else Path(file)
         if path is not None:
+            from paramserver.tabular.saved_model import check_format, write_theta
+
             check_format(path)
-        pulled, status = self._pull(job_id, best, path)
-        # A model with tables has the same parameters in both units, so a stored file is right as it is.
-        theta = in_data_units(status, pulled.theta)
+        pulled, status = self._pull(pb.PullRequest(job_id=job, best=best), path)
+        theta = pulled.theta
+        if status is not None:
+            from paramserver.training.results.evaluate import in_data_units
+
+            # A model with tables has the same parameters in both units, so a stored file is right as it is.
+            theta = in_data_units(status, theta)
         if path is not None and not pulled.is_stored:
             write_theta(path, theta)
-        return status, theta, pulled.version
+        return theta, pulled.version
 
     def result(self, job: str = "", *, file: str | Path | None = None) -> tuple[Status, dict[str, Array], int]:
         """Return the status of a job, the parameters that `train` would return for it now, and their version.
 
-        Without a name or id, this is the job of this client, or else the current job. For `file`, see `pull`.
+        For `file`, see `pull`.
 
         Raises:
-            RequestError: if that current job is somebody else's. Name it to get its parameters.
+            RequestError: if the current job is somebody else's, and you have not named it.
             NotReady, JobLost: as `pull`.
         """
-        job = job or self._job_id
+        job = self._chosen(job)
         status = self.status(job)
         check_job_ownership(job, status, self.address)
         best = bool(status.job_json) and Job.from_json(status.job_json).returns_best
-        return self._pull_in_data_units(status.job_id, best, file)
+        return status, *self._pull_in_data_units(status.job_id, best, file)
 
-    def evaluate(self, base: str | Path | None = None) -> dict[str, float]:
+    def evaluate(self, job: str = "", *, base: str | Path | None = None) -> dict[str, float]:
         """Return the metrics of the parameters on the job's test data. Their names start with `test_`.
 
         The parameters are those with the best validation score, or the current ones if there was no validation yet.
@@ -135,25 +162,30 @@ class Client(ControlClient):
         from paramserver.models.loading.model_names import load_model
         from paramserver.training.results.evaluate import HeldOutData, evaluate, scores_of_sites
 
-        status = self._status(self._job_id, self._retry(self.absent_s))
+        status = self._status(self._chosen(job), self._retry(self.absent_s))
         if not status.job_id:
             raise NotReady(f"the server at {self.address} has no job")
         if status.state == "waiting":
             raise NotReady(f"job {status.name} is waiting for its turn: {status.reason}")
         sent = self._sent.get(status.job_id)
-        job = sent or Job.from_json(status.job_json)
-        if not job.data.test:
+        settings = sent or Job.from_json(status.job_json)
+        if not settings.data.test:
             raise RequestError("the job has no test data: set data.test")
-        if job.data.sites:
+        if settings.data.sites:
             if not status.test:
                 raise NotReady("the test data stays at the sites, which score the result when the job is done")
             return scores_of_sites(status)
-        if sent is None and is_remote(job.data.file_of("test")):
+        if sent is None and is_remote(settings.data.file_of("test")):
             raise RequestError(
                 "a job from a server may not read a URL with your credentials. Name the data yourself: "
-                f"paramserver evaluate {status.name} {job.data.test} --server {self.address}"
+                f"paramserver evaluate {status.name} {settings.data.test} --server {self.address}"
             )
-        pulled, status = self._pull(status.job_id, best=True)
+        pulled, with_statistics = self._pull(pb.PullRequest(job_id=status.job_id, best=True))
+        assert with_statistics is not None
         access = Access.if_named(base) if sent is None else Access.unrestricted(Path(base or ".").resolve())
-        model = load_model(job.task.use, job.task.options, access)
-        return evaluate(job, pulled.theta, HeldOutData(job, status, access, model), model)
+        model = load_model(settings.task.use, settings.task.options, access)
+        return evaluate(settings, pulled.theta, HeldOutData(settings, with_statistics, access, model), model)
+
+
+class RunClient(Client, InternalClient):
+    """The client of a run: the public calls, and those that only this package needs."""

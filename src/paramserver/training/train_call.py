@@ -24,7 +24,7 @@ from paramserver.snapshots.repartition import check_partitionable
 from paramserver.system.cores import usable_cores
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.tabular.readers.data_profile import visible_files
-from paramserver.training.client import Client
+from paramserver.training.client import RunClient
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
@@ -57,7 +57,7 @@ def train_on_server(
     """Train with the workers of a running server."""
     with (
         _new_server_attempt(arguments, directory, server, job_name) as attempt,
-        Client(server) as client,
+        RunClient(server) as client,
         run_dashboard(server) if dashboard else nullcontext(),
     ):
         return attempt.train(client, progress)
@@ -148,7 +148,7 @@ def submit(
         if (result := finished_result(directory, arguments)) is not None:
             return result
         log_method(arguments.method_note)
-        with _new_server_attempt(arguments, directory, server, job_name) as attempt, Client(server) as client:
+        with _new_server_attempt(arguments, directory, server, job_name) as attempt, RunClient(server) as client:
             return attempt.detach(client)
 
 

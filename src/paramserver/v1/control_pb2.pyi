@@ -456,15 +456,17 @@ class Validation(_message.Message):
     def __init__(self, step: _Optional[int] = ..., version: _Optional[int] = ..., seconds: _Optional[float] = ..., epoch: _Optional[float] = ..., loss: _Optional[float] = ..., metrics: _Optional[_Iterable[_Union[_common_pb2.Metric, _Mapping]]] = ...) -> None: ...
 
 class PullRequest(_message.Message):
-    __slots__ = ("job_id", "best")
+    __slots__ = ("job_id", "best", "selection")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
+    SELECTION_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     best: bool
-    def __init__(self, job_id: _Optional[str] = ..., best: bool = ...) -> None: ...
+    selection: _common_pb2.Selection
+    def __init__(self, job_id: _Optional[str] = ..., best: bool = ..., selection: _Optional[_Union[_common_pb2.Selection, _Mapping]] = ...) -> None: ...
 
 class PullResponse(_message.Message):
-    __slots__ = ("job_id", "layout", "dtype", "version", "offset", "rows", "key", "tables", "payload")
+    __slots__ = ("job_id", "layout", "dtype", "version", "offset", "rows", "key", "tables", "is_program", "payload")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     DTYPE_FIELD_NUMBER: _ClassVar[int]
@@ -473,6 +475,7 @@ class PullResponse(_message.Message):
     ROWS_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     TABLES_FIELD_NUMBER: _ClassVar[int]
+    IS_PROGRAM_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     layout: _common_pb2.Layout
@@ -482,8 +485,9 @@ class PullResponse(_message.Message):
     rows: _common_pb2.TableChunk
     key: str
     tables: _containers.RepeatedCompositeFieldContainer[_common_pb2.TableChunk]
+    is_program: bool
     payload: bytes
-    def __init__(self, job_id: _Optional[str] = ..., layout: _Optional[_Union[_common_pb2.Layout, _Mapping]] = ..., dtype: _Optional[str] = ..., version: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[_Union[_common_pb2.TableChunk, _Mapping]] = ..., key: _Optional[str] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.TableChunk, _Mapping]]] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., layout: _Optional[_Union[_common_pb2.Layout, _Mapping]] = ..., dtype: _Optional[str] = ..., version: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[_Union[_common_pb2.TableChunk, _Mapping]] = ..., key: _Optional[str] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.TableChunk, _Mapping]]] = ..., is_program: bool = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class StopRequest(_message.Message):
     __slots__ = ("reason", "job_id", "user", "interrupt")

@@ -172,7 +172,8 @@ class ControlServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Pull(self, request, context):
-        """Streams one version of the parameters in chunks. NOT_FOUND: the parameters are not initialised yet.
+        """Streams one version of the parameters, or a part of them, in chunks. NOT_FOUND: the parameters are not initialised
+        yet. A key with the role worker may read only the job of a program, and must name it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

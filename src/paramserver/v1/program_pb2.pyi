@@ -3,7 +3,7 @@ from paramserver.v1 import control_pb2 as _control_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -60,17 +60,3 @@ class StopProgramResponse(_message.Message):
     HAS_ENDED_FIELD_NUMBER: _ClassVar[int]
     has_ended: bool
     def __init__(self, has_ended: bool = ...) -> None: ...
-
-class ReadProgramRequest(_message.Message):
-    __slots__ = ("job_id", "selection")
-    JOB_ID_FIELD_NUMBER: _ClassVar[int]
-    SELECTION_FIELD_NUMBER: _ClassVar[int]
-    job_id: str
-    selection: _common_pb2.Selection
-    def __init__(self, job_id: _Optional[str] = ..., selection: _Optional[_Union[_common_pb2.Selection, _Mapping]] = ...) -> None: ...
-
-class ReadProgramResponse(_message.Message):
-    __slots__ = ("chunk",)
-    CHUNK_FIELD_NUMBER: _ClassVar[int]
-    chunk: _control_pb2.PullResponse
-    def __init__(self, chunk: _Optional[_Union[_control_pb2.PullResponse, _Mapping]] = ...) -> None: ...

@@ -51,11 +51,6 @@ class ProgramServiceStub(object):
                 request_serializer=paramserver_dot_v1_dot_program__pb2.StopProgramRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_program__pb2.StopProgramResponse.FromString,
                 _registered_method=True)
-        self.ReadProgram = channel.unary_stream(
-                '/paramserver.v1.ProgramService/ReadProgram',
-                request_serializer=paramserver_dot_v1_dot_program__pb2.ReadProgramRequest.SerializeToString,
-                response_deserializer=paramserver_dot_v1_dot_program__pb2.ReadProgramResponse.FromString,
-                _registered_method=True)
 
 
 class ProgramServiceServicer(object):
@@ -87,13 +82,6 @@ class ProgramServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReadProgram(self, request, context):
-        """Streams one version of θ, or a part of it. NOT_FOUND: the job has no parameters yet.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_ProgramServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -111,11 +99,6 @@ def add_ProgramServiceServicer_to_server(servicer, server):
                     servicer.StopProgram,
                     request_deserializer=paramserver_dot_v1_dot_program__pb2.StopProgramRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_program__pb2.StopProgramResponse.SerializeToString,
-            ),
-            'ReadProgram': grpc.unary_stream_rpc_method_handler(
-                    servicer.ReadProgram,
-                    request_deserializer=paramserver_dot_v1_dot_program__pb2.ReadProgramRequest.FromString,
-                    response_serializer=paramserver_dot_v1_dot_program__pb2.ReadProgramResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -201,33 +184,6 @@ class ProgramService(object):
             '/paramserver.v1.ProgramService/StopProgram',
             paramserver_dot_v1_dot_program__pb2.StopProgramRequest.SerializeToString,
             paramserver_dot_v1_dot_program__pb2.StopProgramResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ReadProgram(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/paramserver.v1.ProgramService/ReadProgram',
-            paramserver_dot_v1_dot_program__pb2.ReadProgramRequest.SerializeToString,
-            paramserver_dot_v1_dot_program__pb2.ReadProgramResponse.FromString,
             options,
             channel_credentials,
             insecure,

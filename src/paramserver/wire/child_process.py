@@ -4,6 +4,14 @@
 JOB_VARIABLE = "PARAMSERVER_JOB"
 NAME_VARIABLE = "PARAMSERVER_PROCESS"
 
+#: The arguments of `ps.connect` for a program that leaves them out, besides `address.SERVER_VARIABLE`.
+JOB_NAME_VARIABLE = "PARAMSERVER_NAME"
+RANK_VARIABLE = "PARAMSERVER_RANK"
+WORKERS_VARIABLE = "PARAMSERVER_WORKERS"
+
+#: Set to 1 for the processes of `paramserver launch --program`.
+PROGRAM_VARIABLE = "PARAMSERVER_PROGRAM"
+
 #: The option `--shards`; 0 if it was not given.
 SHARDS_VARIABLE = "PARAMSERVER_SHARDS"
 

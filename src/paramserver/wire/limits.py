@@ -96,7 +96,6 @@ LARGE_CALLS = {
     "FileService/WriteProject",
     "FileService/WriteResults",
     "ProgramService/OpenProgram",
-    "ProgramService/ReadProgram",
     "ParameterService/Create",
 }
 MAX_OPEN_LARGE_CALLS = 4

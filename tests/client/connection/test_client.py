@@ -266,7 +266,7 @@ def test_a_watch_ends_when_the_check_says_so(control: Control) -> None:
         raise JobFailed("server was killed by signal 9")
 
     with Client(address) as client, pytest.raises(JobFailed, match="signal 9"):
-        list(client.watch(check))
+        list(client.watch(check=check))
 
 
 @pytest.mark.parametrize(
@@ -391,7 +391,7 @@ def test_evaluate_runs_no_code_that_the_server_claims_for_the_job_of_this_client
     layout = Layout([("w", (1,)), ("b", (1,))], "float64")
     service.script["Pull"] = [lambda *_: chunks(np.array([2.0, 1.0]), layout, 2)] * 2
     with Client(address) as client:
-        client.submit(own, "j1")
+        client.submit(own, job_id="j1")
         assert client.evaluate()["test_rmse"] == pytest.approx(0.1, rel=0.1)
         claimed.job_id = "j2"
         with pytest.raises(RequestError, match="may not read"):

@@ -79,7 +79,7 @@ def train_with(folder: Path, workers: int, act: Callable[[], None]) -> None:
     cluster = OneJobCluster(workers, folder, folder, restarts=0)
     with cluster, Client(cluster.address) as client:
         client.submit(Job.from_toml(folder / "job.toml"))
-        for update in client.watch(cluster.check):
+        for update in client.watch(check=cluster.check):
             if update.points:
                 act()
 

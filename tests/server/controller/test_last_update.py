@@ -17,7 +17,8 @@ from paramserver.server.partition.store import Store
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.job.schema import Job, ServerSection
 from paramserver.wire.tensors.layout import Array
-from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.compute import GradientComputation
+from paramserver.worker.exchange.gradient import Gradient
 from tests.support.server.in_process import Training, at_once
 from tests.support.server.several_servers import train
 from tests.support.storage import wal

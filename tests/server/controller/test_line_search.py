@@ -19,7 +19,8 @@ from paramserver.server.rpc.status import describe_job
 from paramserver.training.in_process.client import InProcessClient
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
-from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.compute import GradientComputation
+from paramserver.worker.exchange.gradient import Gradient
 from tests.support.server.in_process import Training, at_once
 
 SEARCH: dict[str, Any] = {"optimizer": "lbfgs", "batch_size": 0, "dtype": "float64", "workers": 0}

@@ -71,9 +71,9 @@ def test_an_earlier_result_needs_none_of_the_users_code(cluster: Cluster) -> Non
     servers = start(cluster, 1)
     job = make_job(train={"steps": 5, "mode": "methods.py:Close"}, optimizer={"name": "methods.py:Descent"})
     with Client(servers.coordinator.address, DEADLINE_S) as client:
-        client.submit(job.in_folder(cluster.folder), "first")
+        client.submit(job.in_folder(cluster.folder), job_id="first")
         expected = finish(client)
-        client.submit(make_job(train={"steps": 1}), "second")
+        client.submit(make_job(train={"steps": 1}), job_id="second")
         finish(client)
         (cluster.folder / "methods.py").unlink()
         servers.kill(0)
@@ -85,15 +85,15 @@ def test_an_earlier_result_needs_none_of_the_users_code(cluster: Cluster) -> Non
 def test_an_earlier_job_on_several_servers_is_fetched_and_continued(cluster: Cluster) -> None:
     servers, folder = start(cluster, 2), cluster.folder
     with Client(servers.coordinator.address, DEADLINE_S) as client:
-        client.submit(job_of(folder, 5, 2), "first")
+        client.submit(job_of(folder, 5, 2), job_id="first")
         finish(client)
-        client.submit(job_of(folder, 1, 2), "second")
+        client.submit(job_of(folder, 1, 2), job_id="second")
         finish(client)
         servers.kill(1)
         servers.kill(0)
         client.follow("first")
         assert finish(client) == undisturbed(folder, 5)
-        assert client.resume(job_of(folder, 8, 2), "first", None)
+        assert client.resume("first", settings=job_of(folder, 8, 2), state=None)
         assert finish(client) == undisturbed(folder, 8)
         assert pushes(client) == 2 * 3
 

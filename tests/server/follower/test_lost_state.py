@@ -15,7 +15,8 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
-from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.compute import GradientComputation
+from paramserver.worker.exchange.gradient import Gradient
 from tests.support.server.in_process import at_once
 from tests.support.server.several_servers import DEADLINE_S, Servers, train
 from tests.support.server.waiting import until

@@ -11,7 +11,8 @@ import pytest
 
 from paramserver.models.model import Params
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.compute import GradientComputation
+from paramserver.worker.exchange.gradient import Gradient
 from tests.support.server.in_process import at_once
 from tests.support.server.several_servers import Action, Call, Servers, train
 from tests.support.workloads.wide_job import SIZE, make_job

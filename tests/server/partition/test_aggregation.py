@@ -13,7 +13,8 @@ from paramserver.wire.errors import JobError
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array, Layout
-from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.compute import GradientComputation, shard_gradient
+from paramserver.worker.exchange.gradient import Gradient
 from tests.support import jobs
 from tests.support.server.in_process import Training
 

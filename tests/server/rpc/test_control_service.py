@@ -19,6 +19,7 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.engine import events as ev
 from paramserver.server.jobs.durability import checkpointer as checkpoints
 from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.jobs.programs.program_jobs import ProgramJobs
 from paramserver.server.rpc.control_service import ControlService
 from paramserver.server.rpc.status import describe
 from paramserver.server.storage.state_directory import StateDirectory
@@ -27,7 +28,8 @@ from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import enum_name
-from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.compute import GradientComputation
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.session import WorkerSession
 from tests.support.server.several_servers import LocalStream
@@ -107,7 +109,7 @@ async def started(jobs: JobManager, submitted: Job, version: int = 5) -> None:
 def test_a_change_that_is_not_on_disk_is_an_error(tmp_path: Path, disk: Disk, durability: str) -> None:
     async def scenario() -> None:
         async with serving(tmp_path / "state") as jobs:
-            control, context = ControlService(jobs), Context()
+            control, context = ControlService(jobs, ProgramJobs(jobs)), Context()
             await started(jobs, endless(server__durability=durability))
             disk.is_full = True
             no_space = r"DATA_LOSS.*{}.*not on disk.*No space left on device"
@@ -140,7 +142,8 @@ def test_the_result_of_a_job_is_reported_even_if_the_disk_is_full(tmp_path: Path
             await started(jobs, endless(train__steps=40), version=1)
             disk.is_full = True
             may_end.set()
-            last = [reply async for reply in ControlService(jobs).Watch(pb.WatchRequest(), Context())][-1]  # type: ignore[arg-type]
+            control = ControlService(jobs, ProgramJobs(jobs))
+            last = [reply async for reply in control.Watch(pb.WatchRequest(), Context())][-1]  # type: ignore[arg-type]
             assert last.status.state == pb.JOB_STATE_DONE
             assert "No space left on device" in last.status.durability
 
@@ -168,7 +171,7 @@ def test_a_client_gets_updates_while_the_last_snapshot_is_written(tmp_path: Path
             disk.may_write.clear()
             await jobs.queue.stop("enough")
             heard = []
-            async for reply in ControlService(jobs).Watch(pb.WatchRequest(), Context()):  # type: ignore[arg-type]
+            async for reply in ControlService(jobs, ProgramJobs(jobs)).Watch(pb.WatchRequest(), Context()):  # type: ignore[arg-type]
                 heard.append(enum_name(pb.JobState, reply.status.state))
                 if len(heard) == 3:
                     assert heard == ["train"] * 3
@@ -220,7 +223,7 @@ def test_a_client_sees_every_step_when_a_new_run_continues_its_job(tmp_path: Pat
             may_end.set()
             await until(lambda: jobs.controller is not None and jobs.controller.engine.ended)
             after, jobs.controller = jobs.controller, before
-            watching = ControlService(jobs).Watch(pb.WatchRequest(job_id="one"), Context())  # type: ignore[arg-type]
+            watching = ControlService(jobs, ProgramJobs(jobs)).Watch(pb.WatchRequest(job_id="one"), Context())  # type: ignore[arg-type]
             first = await anext(watching)
             assert first.status.state == pb.JOB_STATE_TRAIN
             jobs.controller = after

@@ -9,7 +9,7 @@ import pytest
 
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
-from paramserver.worker.compute import Gradient
+from paramserver.worker.exchange.gradient import Gradient
 from tests.support.server.in_process import at_once
 from tests.support.storage.disk_faults import flip
 from tests.support.storage.state_directory import JOB, listing, opened, snapshot

@@ -27,7 +27,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.framing import decode_server_message
-from paramserver.worker.compute import Gradient
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.identity import WorkerIdentity
 from tests.support.server.in_process import at_once
 from tests.support.server.single_process import DEADLINE_S, slower

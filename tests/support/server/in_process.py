@@ -18,7 +18,8 @@ from paramserver.training.in_process import client as in_process
 from paramserver.wire.errors import failure
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array, theta_sha256
-from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.compute import GradientComputation, shard_gradient
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.runner import Compute
 
 

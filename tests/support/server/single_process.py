@@ -6,7 +6,8 @@ import asyncio
 from collections import Counter
 
 from paramserver.wire.tensors.layout import Array
-from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.compute import GradientComputation, shard_gradient
+from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.runner import Compute
 from tests.support.server.in_process import Training
 

@@ -113,7 +113,7 @@ def _train(
     client.submit(job, name="demo")
     history: list[Point] = []
     with live_view(console) as live:
-        for update in client.watch(cluster.check):
+        for update in client.watch(check=cluster.check):
             history += update.points
             # The time limit cuts the last steps off, so the final status would not say who waited for whom.
             if victim or update.state not in FINAL_STATES:

@@ -11,6 +11,7 @@ from paramserver.client.connection.client import ControlClient
 from paramserver.launch.local.processes import START_TIMEOUT_S, wait_until
 from paramserver.launch.local.server_group import ServerGroup, ServerProcess
 from paramserver.models.loading.user_code import check_may_start
+from paramserver.system.new_files import write_text
 from paramserver.system.supervisor import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, RequestError, did_you_mean
@@ -50,8 +51,9 @@ def check_counts(workers: int, servers: int = 1) -> None:
 class LocalCluster:
     """A context manager that runs a server and workers on this machine, and stops them at the end.
 
-    The processes run any code that a job names, so they accept only a key of their own, `key`. This program uses it
-    by itself. Other programs of yours find it if they connect to `@LOGS/server.address`.
+    The processes run any code that a job names, so they accept only a key of their own. `address` has the form `@FILE`,
+    with which every process of yours on this machine finds the servers and that key. For programs that pull and push,
+    pass `workers=0`, and give `address` to your threads or processes. Without `with`, call `start` and `stop`.
 
     Example:
         >>> import paramserver as ps
@@ -81,9 +83,9 @@ class LocalCluster:
     def __init__(
         self,
         workers: int = 2,
-        logs: Path | None = None,
-        base: Path | None = None,
-        state: Path | None = None,
+        logs: str | Path | None = None,
+        base: str | Path | None = None,
+        state: str | Path | None = None,
         restarts: int = MAX_RESTARTS,
         transport: str = "auto",
         servers: int = 1,
@@ -93,19 +95,33 @@ class LocalCluster:
         self._transport = transport
         self._partitions = servers
         self._cleanup = ExitStack()
-        self._logs = logs or self._cleanup.enter_context(TemporaryFolder())
+        self._logs = Path(logs or self._cleanup.enter_context(TemporaryFolder()))
         self._worker_count = workers
-        self._base = base or Path.cwd()
-        self._state = state
+        self._base = Path(base or Path.cwd())
+        self._state = None if state is None else Path(state)
         self._supervisor = Supervisor(self._logs / "supervisor.log", restarts)
         self._servers = ServerGroup(self._logs, self._base, self._supervisor)
         self._workers: list[LocalProcess] = []
         #: The only key that these processes accept.
         self.key = new_key()
-        #: Address of the server, or of the coordinator; set on entry.
-        self.address = ""
+        #: `host:port` of each server, the coordinator first; empty until the start. Connections to them need `key`.
+        self.servers: list[str] = []
+        self._address = ""
+
+    @property
+    def address(self) -> str:
+        """The address for `connect`, `Client`, `train` and `--server`."""
+        if not self._address:
+            raise RequestError("the cluster has not started: use it in a `with` block, or call its start()")
+        return self._address
 
     def __enter__(self) -> Self:
+        return self.start()
+
+    def start(self) -> Self:
+        """Start the processes, unless they have started, and return the cluster once its servers listen."""
+        if self._address:
+            return self
         try:
             self._start()
         except BaseException:
@@ -123,10 +139,22 @@ class LocalCluster:
         if not peers:
             # Start the workers without waiting for the server, because each process takes about a second to start.
             self._start_workers(f"@{coordinator.address_file.absolute()}")
-            self.address = coordinator.wait_and_use_key(self._cleanup)
-        else:
-            self.address = coordinator.wait_and_use_key(self._cleanup)
-            self._start_workers(",".join([self.address, *peers]))
+        self.servers = [coordinator.wait_and_use_key(self._cleanup), *peers]
+        if peers:
+            self._start_workers(",".join(self.servers))
+        self._address = self.servers[0] if self._is_for_one_job else self._write_address_file()
+
+    def _write_address_file(self) -> str:
+        """Write the addresses of all servers to a file with the key beside it, and return `@FILE`."""
+        file = self._logs.absolute() / "cluster.address"
+        try:
+            write_key(key_beside(file), self.key, replace=True)
+            self._cleanup.callback(key_beside(file).unlink, missing_ok=True)
+            write_text(file, ",".join(self.servers))
+        except OSError:
+            # On a full disk, at least this process can connect.
+            return ",".join(self.servers)
+        return f"@{file}"
 
     def _start_workers(self, servers: str) -> None:
         for number in range(self._worker_count):
@@ -137,8 +165,10 @@ class LocalCluster:
         if self._is_for_one_job:
             options = WorkerOptions(servers, name, base, is_unrestricted=True, transport=transport)
             return LocalProcess(name, self._logs, "paramserver.worker.job_process", options.to_json(), key=self.key)
-        arguments = "--server", servers, "--name", name, "--transport", transport, "--base", base, "--unrestricted"
-        return LocalProcess(name, self._logs, "paramserver.worker", *arguments, key=self.key)
+        arguments = "--server", servers, "--name", name, "--transport", transport, "--base", base
+        # With --accept-code, a job file in another folder than `base` brings its files.
+        trust = "--unrestricted", "--accept-code"
+        return LocalProcess(name, self._logs, "paramserver.worker", *arguments, *trust, key=self.key)
 
     def __exit__(self, *_: object) -> None:
         self.stop()

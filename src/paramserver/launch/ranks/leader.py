@@ -72,11 +72,15 @@ class Leader:
         self.checks: list[Callable[[], None]] = []
         #: Advice on what a rank needs in order to join, appended to the warning about missing ranks.
         self.remedy = ""
+        #: Whether no rank can take over the work of another, as in a program.
+        self.needs_all_ranks = False
         #: The address at which this machine reaches the server; empty until `start`.
         self.address = ""
+        #: The folder for the servers' state, relative to the run directory, if they all see that.
+        self.state = Path("state")
         #: The number of servers.
         self.partitions = 1
-        #: Whether all servers keep their state in the folder `state` of this run directory.
+        #: Whether all servers keep their state in the folder `state`.
         self.shares_disk = True
         self._machine = self._disk = ""
         self._has_state = True
@@ -124,7 +128,7 @@ class Leader:
                 return self._start()
 
     def _start(self) -> None:
-        self.roster.begin(self._run_further_checks)
+        self.roster.begin(self.check_ranks)
         members = self.roster.members().values()
         usable: list[Member] = [each for each in members if each.disk == self._disk or not self.shares_disk]
         followers = plan_followers(usable, self._machine, self.partitions - 1)
@@ -133,10 +137,10 @@ class Leader:
         # Servers find their state again only on the same disks in the same order. Otherwise they start empty, and get
         # the client's copy of the snapshot.
         disks = hashlib.sha256(repr([self._disk, *(each.disk for each in followers)]).encode()).hexdigest()[:16]
-        root = Path("state") if self.shares_disk else Path(SERVERS_FOLDER, disks)
+        root = self.state if self.shares_disk else Path(SERVERS_FOLDER, disks)
         coordinator_folder, *follower_folders = folders_of(root, self.partitions)
         follower_states = [str(folder) if self._has_state else "" for folder in follower_folders]
-        peers = self.roster.start_followers(followers, follower_states, self._run_further_checks)
+        peers = self.roster.start_followers(followers, follower_states, self.check_ranks)
         state = self._folder / coordinator_folder if self._has_state else None
         place = Place(0, self.partitions)
         server = self._servers.start("server", self.key, self._listen, state, place, peers, self._is_for_one_job)
@@ -171,6 +175,10 @@ class Leader:
                 port,
             )
 
+    def open_for_program(self) -> None:
+        """Let the ranks start the processes of their program."""
+        self.roster.open(split_address(self.address)[1])
+
     def count_processes(self) -> int:
         """Return the number of processes that a script starts with. A late rank counts like the average one."""
         members = self.roster.members()
@@ -203,13 +211,12 @@ class Leader:
         Raises:
             JobFailed: if a process has died too often, or a server without a state directory is lost.
         """
-        self._run_further_checks()
+        self.check_ranks()
         alive = self.roster.members().keys()
         if lost := sorted(self.roster.heard_at().keys() - alive - self._absent_ranks):
             self._absent_ranks.update(lost)
-            log.warning(
-                "no report from %s for %g s; training continues without it", _describe_ranks(lost), RANK_TIMEOUT_S
-            )
+            effect = "the run waits for it" if self.needs_all_ranks else "training continues without it"
+            log.warning("no report from %s for %g s; %s", _describe_ranks(lost), RANK_TIMEOUT_S, effect)
         if not self._servers.processes:
             return
         self._servers.check()
@@ -227,7 +234,8 @@ class Leader:
         self.start(self._has_state, self._is_for_one_job)
         self.roster.open(split_address(self.address)[1], self._shards)
 
-    def _run_further_checks(self) -> None:
+    def check_ranks(self) -> None:
+        """Run the additional `checks`, which keep this machine's rank and the hosts running."""
         for check in self.checks:
             check()
 

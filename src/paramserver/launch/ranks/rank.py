@@ -12,6 +12,7 @@ from typing import Self
 
 from paramserver.launch.local.processes import STOP_GRACE_S, stop_processes, wait_until
 from paramserver.launch.local.server_group import ServerGroup
+from paramserver.launch.ranks.program import ProgramProcesses
 from paramserver.launch.ranks.rendezvous import Answer, Locate, Reporter
 from paramserver.launch.ranks.roles import Member, WorkerPlan
 from paramserver.launch.ranks.roster import RANK_TIMEOUT_S
@@ -85,12 +86,21 @@ class Rank:
         base: directory for relative paths of jobs.
         world_size: the number of ranks; 0 if it is unknown.
         restarts: maximum number of restarts of each process.
+        program: the processes that this rank runs instead of a worker.
     """
 
     def __init__(
-        self, member: Member, locate: Locate, folder: Path, base: Path, world_size: int, restarts: int = MAX_RESTARTS
+        self,
+        member: Member,
+        locate: Locate,
+        folder: Path,
+        base: Path,
+        world_size: int,
+        restarts: int = MAX_RESTARTS,
+        program: ProgramProcesses | None = None,
     ) -> None:
-        self._member = member
+        self._member = member if program is None else member.model_copy(update={"program": program.program.id})
+        self._program = program
         self._reporter = Reporter(locate)
         self._folder = folder
         self._logs = folder / "logs"
@@ -100,7 +110,7 @@ class Rank:
         self._supervisor = Supervisor(self._logs / f"supervisor-{member.rank}.log", restarts)
         #: The worker of this rank; empty if it runs none.
         self._workers: list[LocalProcess] = []
-        #: The plan, the server addresses and the key with which the worker was started.
+        #: The plan or the attempt, the server addresses and the key with which the worker or the program was started.
         self._started_with: object = None
         self._followers = ServerGroup(self._logs, base, self._supervisor)
         #: The last answer; None before the first.
@@ -121,6 +131,9 @@ class Rank:
             # Join the thread: if it were still in native code when Python exits, it could abort the process.
             stack.callback(self._thread.join)
             stack.callback(self._followers.stop, self._workers)
+            if self._program is not None:
+                stack.callback(self._program.pipes.close)
+                stack.callback(self._program.stop)
             stack.callback(self._is_closed.set)
             if isinstance(error, KeyboardInterrupt) and self._followers.processes:
                 # Keep the followers up briefly: if the leader was interrupted too, it needs them for its final
@@ -163,9 +176,25 @@ class Rank:
         """
         if self._error is not None:
             raise self._error
-        if (answer := self.answer) is not None and not answer.role.is_over:
+        if (answer := self.answer) is None or answer.role.is_over:
+            return
+        if self._program is None:
             self._update_followers(answer)
             self._update_worker(answer)
+        else:
+            self._update_program(answer, self._program)
+
+    def _update_program(self, answer: Answer, program: ProgramProcesses) -> None:
+        role = answer.role
+        server = join_address(answer.coordinator, role.port)
+        if (role.attempt, server, answer.key) != self._started_with:
+            self._started_with = role.attempt, server, answer.key
+            program.stop()
+            program.exits.clear()
+            if role.port:
+                program.start(server, answer.key)
+        program.check()
+        self._member = self._member.model_copy(update={"attempt": role.attempt, "exits": dict(program.exits)})
 
     def _update_followers(self, answer: Answer) -> None:
         role = answer.role

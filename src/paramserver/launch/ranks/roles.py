@@ -9,6 +9,13 @@ from itertools import cycle, islice
 from pydantic import BaseModel
 
 
+class Exit(BaseModel, frozen=True):
+    """How the process of a program's rank has ended."""
+
+    status: int
+    report: str
+
+
 class Member(BaseModel, frozen=True):
     """What a rank reports about itself."""
 
@@ -29,6 +36,10 @@ class Member(BaseModel, frozen=True):
     attempt: str = ""
     #: The addresses of the rank's servers, by partition.
     followers: dict[int, str] = {}
+    #: The id of the program that the rank runs instead of a worker; otherwise empty.
+    program: str = ""
+    #: The program's processes that have ended during `attempt`, by their rank.
+    exits: dict[int, Exit] = {}
 
 
 class WorkerPlan(BaseModel, frozen=True):

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from paramserver.launch.local.processes import wait_until
-from paramserver.launch.ranks.roles import Member, Role, WorkerPlan, plan_workers
+from paramserver.launch.ranks.roles import Exit, Member, Role, WorkerPlan, plan_workers
 
 #: A rank that has not reported for this long counts as lost.
 RANK_TIMEOUT_S = 15.0
@@ -71,12 +71,18 @@ class Roster:
             self._workers = plan_workers((member for member, _ in self._reports.values()), self._shards)
         return self._workers
 
-    def begin(self, check: Callable[[], None]) -> None:
-        """Begin an attempt, and wait until the ranks have stopped their followers. `check` may raise meanwhile."""
+    def begin(self, check: Callable[[], None], timeout_s: float = math.inf) -> None:
+        """Begin an attempt, and wait until the ranks have stopped their followers or program. `check` may raise."""
         with self._lock:
             self._common_role = Role(attempt=os.urandom(8).hex())
             self._followers = {}
-        wait_until(lambda: all(each.attempt == self._common_role.attempt for each in self.members().values()), check)
+        attempt = self._common_role.attempt
+        wait_until(lambda: all(each.attempt == attempt for each in self.members().values()), check, timeout_s)
+
+    def exits(self) -> dict[int, Exit]:
+        """Return how the processes of a program have ended during this attempt, by their rank."""
+        members = [each for each in self.members().values() if each.attempt == self._common_role.attempt]
+        return {rank: ended for member in members for rank, ended in member.exits.items()}
 
     def start_followers(self, ranks: Sequence[Member], states: Sequence[str], check: Callable[[], None]) -> list[str]:
         """Tell each of `ranks` to start a follower with its entry of `states`; return the addresses.

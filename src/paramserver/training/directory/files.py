@@ -24,6 +24,9 @@ DATA_FOLDER = "data"
 #: The state directory of the run's own server, or the copy of a running server's snapshot.
 STATE_FOLDER = "state"
 
+#: Has a state directory for each of the last versions of a launched program.
+PROGRAMS_FOLDER = "programs"
+
 HISTORY_FILE = "history.jsonl"
 
 #: Which worker computed which step, for trace viewers.

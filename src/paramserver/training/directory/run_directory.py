@@ -31,6 +31,7 @@ from paramserver.training.directory.files import (
     HISTORY_FILE,
     LOCK_FILE,
     LOGS_FOLDER,
+    PROGRAMS_FOLDER,
     RESULT_FILE,
     STATE_FOLDER,
     TRACE_FILE,
@@ -166,7 +167,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
 
     @property
     def has_script(self) -> bool:
-        """Whether this is the run of a script."""
+        """Whether this is the run of a script, or of a launched program."""
         return '\n  "script": {' in read_text(self.path / JOB_FILE)
 
     @property
@@ -250,6 +251,20 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
             if arrays := {name: values for name, values in scaling.items() if values is not None}:
                 write_theta(self.path / SCALING_FILE, arrays)
 
+    def write_parameters(self, theta: Mapping[str, NDArray[Any]], tables: Collection[str], is_stored: bool) -> None:
+        """Write the parameters, if there are any; see `finish`."""
+        with wrap_disk_errors(self.path):
+            if theta:
+                write_theta(self.path / "theta.npz", without_tables(theta, tables))
+            if theta and not is_stored:
+                write_theta(self.path / THETA_FILE, theta)
+
+    def delete_parameters(self) -> None:
+        """Delete the files of `write_parameters`."""
+        with wrap_disk_errors(self.path):
+            for name in ("theta.npz", THETA_FILE):
+                (self.path / name).unlink(missing_ok=True)
+
     def finish(
         self,
         theta: Mapping[str, NDArray[Any]],
@@ -268,11 +283,8 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         Raises:
             RequestError: if the disk is full.
         """
+        self.write_parameters(theta, tables, is_stored)
         with wrap_disk_errors(self.path):
-            if theta:
-                write_theta(self.path / "theta.npz", without_tables(theta, tables))
-            if theta and not is_stored:
-                write_theta(self.path / THETA_FILE, theta)
             self.history.append([])
             if self.history.unwritten:
                 raise RequestError(f"{self.path / HISTORY_FILE}: the last part of the history could not be written")
@@ -332,8 +344,9 @@ def check_usable(path: Path) -> None:
 
 def _refuse_links(run: Path) -> None:
     """Refuse a link or a pipe among a run's own files. It could lead anywhere, or show each process other content."""
-    run_files = (run / name for name in (*_OWN_FILES, LOCK_FILE, LOGS_FOLDER, STATE_FOLDER, DATA_FOLDER))
-    for path in chain(run_files, (run / LOGS_FOLDER).rglob("*"), (run / STATE_FOLDER).rglob("*")):
+    folders = [run / name for name in (LOGS_FOLDER, STATE_FOLDER, PROGRAMS_FOLDER)]
+    run_files = (run / name for name in (*_OWN_FILES, LOCK_FILE, DATA_FOLDER))
+    for path in chain(run_files, folders, *(folder.rglob("*") for folder in folders)):
         if path.is_symlink() or path.is_fifo():
             raise RequestError(
                 f"{path} is a link or a pipe, which a run never has: remove it. To keep a run on another disk, move "

@@ -255,7 +255,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
             for session in self._training.sessions.values():
                 session.end()
 
-    def submit(self, _job: Job, _job_id: str) -> None:
+    def submit(self, _job: Job, **_: object) -> None:
         """Do nothing: the job is there from the start."""
 
     def forecast(self, workers: int) -> float:
@@ -304,13 +304,13 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         self._task.result()
         yield Update(self._status(), [])
 
-    def stop(self, reason: str, *, interrupt: bool = False) -> None:
+    def stop(self, *, reason: str, interrupt: bool = False) -> None:
         """Stop the job."""
         with self._training.guard.installed():
             self._training.feed(ev.StopRequested(reason, "interrupt" if interrupt else "request"))
         self._training.stop()
 
-    def pull(self, best: bool = False, *, file: Path | None = None) -> tuple[dict[str, Array], int]:
+    def pull(self, *, best: bool = False, file: Path | None = None) -> tuple[dict[str, Array], int]:
         """Return the parameters by name, and their version; see `Client.pull`. Only a θ with tables has a `file`."""
         theta, version = self._pull(best, file)
         return in_data_units(self._status(), theta), version

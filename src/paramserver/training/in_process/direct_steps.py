@@ -18,8 +18,9 @@ from paramserver.system.signals import SignalGuard
 from paramserver.wire.tensors.layout import Array, is_finite, pack
 from paramserver.wire.tensors.sum_tree import PartialSums, sum_tree
 from paramserver.worker import user_warnings
-from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.compute import GradientComputation, shard_gradient
 from paramserver.worker.exchange.exchange import LARGE_VECTOR_BYTES
+from paramserver.worker.exchange.gradient import Gradient
 
 
 class DirectSteps:

@@ -34,7 +34,7 @@ from paramserver.system.temporary import TemporaryFolder
 from paramserver.tabular.linear_units import to_training_units
 from paramserver.tabular.saved_model import THETA_FILE
 from paramserver.tabular.training_data import TrainingData, encoding_of
-from paramserver.training.client import Client
+from paramserver.training.client import RunClient
 from paramserver.training.directory.files import STATE_FOLDER, is_full
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.in_process.client import InProcessClient
@@ -212,7 +212,9 @@ class TrainingAttempt:
             if self._directory is None and self._job.server.durability != "none":
                 state = stack.enter_context(TemporaryFolder()) / STATE_FOLDER
             cluster = OneJobCluster(workers, logs, self._access.base, state, restarts, transport, servers)
-            client = stack.enter_context(Client(stack.enter_context(cluster).address, START_TIMEOUT_S, cluster.check))
+            client = stack.enter_context(
+                RunClient(stack.enter_context(cluster).address, START_TIMEOUT_S, cluster.check)
+            )
             client.sends_files = False
             if on_start is not None:
                 on_start(cluster)
@@ -232,7 +234,7 @@ class TrainingAttempt:
                 raise
             raise JobFailed(f"the disk of {run} is full: free some space, then {CONTINUE_ADVICE}\n{error}") from None
 
-    def run(self, client: Client | InProcessClient, progress: Progress | None) -> Result:
+    def run(self, client: RunClient | InProcessClient, progress: Progress | None) -> Result:
         """Submit the job, follow it to its end, evaluate the parameters and write the results."""
         self.check_before_start()
         self._record_code()
@@ -274,12 +276,12 @@ class TrainingAttempt:
             raise _cannot_write(status, error) from None
         return result
 
-    def _submit(self, client: Client | InProcessClient) -> None:
+    def _submit(self, client: RunClient | InProcessClient) -> None:
         """Submit the job. A local server that has found it in its state directory ignores this."""
-        client.submit(self.sent, self.job_id)
+        client.submit(self.sent, job_id=self.job_id)
         self._is_submitted = True
 
-    def _updates(self, client: Client | InProcessClient) -> Generator[Update]:
+    def _updates(self, client: RunClient | InProcessClient) -> Generator[Update]:
         yield from client.watch()
 
     def _evaluate_result(self, status: Status) -> Result:
@@ -318,7 +320,7 @@ class TrainingAttempt:
             self._test = HeldOutData(self._job, status, self._access, self._model)
         return self._test
 
-    def _pull(self, client: Client | InProcessClient) -> None:
+    def _pull(self, client: RunClient | InProcessClient) -> None:
         """Fetch the parameters with the best validation score, or the last ones."""
         # Tables go straight to their file, because they may fit neither in memory nor twice on the disk.
         file = self._directory.path / THETA_FILE if self._directory and self._tables else None
@@ -361,7 +363,7 @@ class TrainingAttempt:
         self._update_result(changes=changes)
 
     def _follow(
-        self, client: Client | InProcessClient, updates: Iterator[Update], progress: Progress | None, ctrl_c: CtrlC
+        self, client: RunClient | InProcessClient, updates: Iterator[Update], progress: Progress | None, ctrl_c: CtrlC
     ) -> Status:
         for number, update in enumerate(updates):
             if not number:
@@ -417,7 +419,7 @@ class TrainingAttempt:
             if stop_reason and status.state not in FINAL_STATES:
                 # Tolerate a failed stop request: the job may have ended in the meantime.
                 with suppress(NotReady, NotSaved):
-                    client.stop(stop_reason, interrupt=ctrl_c.is_pressed)
+                    client.stop(reason=stop_reason, interrupt=ctrl_c.is_pressed)
             # Open the test data early, to find errors in them before hours of training. After the end of the job the
             # parameters are more urgent, because the server may keep them only until the next job.
             if status.state not in FINAL_STATES and status.HasField("stats"):

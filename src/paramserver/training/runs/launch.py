@@ -1,4 +1,4 @@
-"""What `paramserver launch` does for job files and scripts alike: it leads a run, or is one of its other ranks.
+"""What `paramserver launch` does for every kind of file: it leads a run, or is one of its other ranks.
 
 The ranks of a launcher such as `srun` find rank 0 and its key through the run directory, or through their environment.
 """
@@ -10,21 +10,24 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from paramserver.client.project import with_project
 from paramserver.launch.local.processes import wait_until
 from paramserver.launch.ranks.environment import Group
 from paramserver.launch.ranks.leader import Leader
+from paramserver.launch.ranks.program import Program, ProgramProcesses, show_output
 from paramserver.launch.ranks.rank import Rank, describe
+from paramserver.launch.ranks.rendezvous import Locate
 from paramserver.launch.ranks.roles import Member
 from paramserver.launch.ssh import start_hosts
 from paramserver.system.new_files import make_private, write_text
 from paramserver.system.owners import is_own_folder
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.training.directory.files import LOGS_FOLDER, RESULT_FILE, read_text, result_entry, wrap_disk_errors
-from paramserver.training.directory.run_directory import check_usable
+from paramserver.training.directory.run_directory import RunDirectory, check_usable
 from paramserver.wire.errors import JobFailed, RequestError, RunInUse, Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import warn_once
@@ -64,6 +67,8 @@ class Launch(NamedTuple):
     restarts: int = MAX_RESTARTS
     server_per_machine: bool = False
     name: str = ""
+    #: What the ranks run instead of workers, if the file is a program that pulls and pushes.
+    program: Program | None = None
 
     @property
     def world_size(self) -> int:
@@ -84,6 +89,15 @@ class Launch(NamedTuple):
         with wrap_disk_errors(self.run):
             folder = self.run if self.server_per_machine else None
             return describe(self.group.rank if self.group else 0, self.processes, folder)
+
+    def new_rank(self, locate: Locate, base: Path, world_size: int) -> Rank:
+        """Return the rank that this process runs."""
+        member = self.member()
+        program = None
+        if self.program is not None:
+            show = partial(show_output, self.run / LOGS_FOLDER)
+            program = ProgramProcesses(self.program, member.rank, self.restarts, show)
+        return Rank(member, locate, self.run, base, world_size, self.restarts, program)
 
     def key(self, job: Job) -> str:
         """Return the key of the run. The same command gets the same one, because other machines may wait for it."""
@@ -121,6 +135,24 @@ def lead_run(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
         leader.end(waits=launch.group is not None)
 
 
+@contextmanager
+def record_attempt(directory: RunDirectory, job: Job) -> Iterator[dict[str, Any]]:
+    """Record the start of an attempt of a script or a program, and how it ends. Yield the entries of its result."""
+    if directory.has_work and not directory.has_script:
+        raise RequestError(f"{directory.path} has the run of a job file: choose another directory with --run")
+    directory.begin(job, job.folder, 1)
+    result: dict[str, Any] = {"status": "done", "reason": ""}
+    try:
+        yield result
+    except BaseException as error:
+        result |= {"status": "failed" if isinstance(error, Exception) else "interrupted", "reason": str(error)}
+        raise
+    finally:
+        # Ignore write errors such as a full disk, because the results themselves are saved already.
+        with suppress(RequestError):
+            directory.finish({}, result)
+
+
 def invite_ranks(leader: Leader, launch: Launch, base: Path, has_rank: bool = True) -> None:
     """Let the ranks find the leader, which must hold the run directory by now. Start its own rank, or its hosts."""
     group = launch.group or Group()
@@ -130,12 +162,12 @@ def invite_ranks(leader: Leader, launch: Launch, base: Path, has_rank: bool = Tr
     _delete(run / _FAILURE_FILE)
     write_run_key(leader, run)
     if launch.hosts:
-        start_hosts(leader, launch.hosts, run / LOGS_FOLDER, base, launch.processes, launch.restarts)
+        start_hosts(leader, launch.hosts, run / LOGS_FOLDER, base, launch.processes, launch.restarts, launch.program)
     elif has_rank:
         addresses = leader.listen_for_ranks(_port(group.rendezvous))
         with wrap_disk_errors(run):
             write_text(run / _RENDEZVOUS_FILE, "\n".join(addresses))
-        local_rank = Rank(launch.member(), lambda: (addresses[-1:], leader.key), run, base, 1, launch.restarts)
+        local_rank = launch.new_rank(lambda: (addresses[-1:], leader.key), base, 1)
         leader.checks.append(leader.stack.enter_context(local_rank).check)
         leader.remedy = _connection_advice(launch)
 
@@ -183,7 +215,7 @@ def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) ->
         # that its data has changed.
         return (is_late or not job.is_script) and result_entry(run, "status") == "done" and is_done()
 
-    with Rank(launch.member(), locate, run, base, group.world_size, launch.restarts) as rank:
+    with launch.new_rank(locate, base, group.world_size) as rank:
         while not wait_until(lambda: rank.is_over, rank.check, _POLL_INTERVAL_S):
             if rank.is_alone and has_ended():
                 return

@@ -13,7 +13,7 @@ from paramserver.launch.ranks.rank import SERVERS_FOLDER
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.snapshots.repartition import check_partitionable, with_partitions
-from paramserver.training.client import Client
+from paramserver.training.client import RunClient
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run
@@ -68,7 +68,7 @@ def launch_job(
             _prepare(attempt, launch.run)
             leader.start(has_state=job.server.durability != "none")
             on_start()
-            with Client(leader.address, START_TIMEOUT_S, leader.check) as client:
+            with RunClient(leader.address, START_TIMEOUT_S, leader.check) as client:
                 client.sends_files = False
                 client.send_files(attempt.sent, attempt.job_id)
                 leader.open(client, job.data.shards)

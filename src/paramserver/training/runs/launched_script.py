@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import re
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 
 from paramserver.client.project import with_project
 from paramserver.client.script import run_script, script_job_id
@@ -16,13 +16,13 @@ from paramserver.server.storage.untrusted_state import keep_only_snapshots
 from paramserver.system.cores import usable_cores, visible_gpus
 from paramserver.system.disk import FOLDER_LOCK
 from paramserver.tabular.saved_model import JOB_FILE
-from paramserver.training.client import Client
+from paramserver.training.client import RunClient
 from paramserver.training.directory.files import job_text, read_text
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.progress.stderr import reading_on_stderr
-from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run, write_run_key
+from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run, record_attempt, write_run_key
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobFailed, ParamserverError, RequestError
+from paramserver.wire.errors import JobFailed, ParamserverError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import run_key_for
 from paramserver.worker.options import WorkerOptions, new_name
@@ -49,7 +49,7 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
     with ExitStack() as directory_stack, lead_run(launch, job, job.folder) as leader, ExitStack() as stack:
         directory = directory_stack.enter_context(RunDirectory(launch.run))
         job_to_send = launch.with_files(job)
-        stack.enter_context(_record_attempt(directory, job))
+        stack.enter_context(record_attempt(directory, job))
         keep_only_snapshots(directory.state, _KEPT_FILES)
         invite_ranks(leader, launch, job.folder, has_ranks)
         leader.start()
@@ -60,7 +60,7 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
                 _restore(directory, job, leader)
             leader.check()
 
-        client = stack.enter_context(Client(leader.address, START_TIMEOUT_S, check))
+        client = stack.enter_context(RunClient(leader.address, START_TIMEOUT_S, check))
         stack.callback(_save_output, client, script_job_id(job, leader.address), directory)
         if has_ranks:
             leader.open(client)
@@ -93,7 +93,7 @@ def submit_script(launch: Launch, job: Job, server: str, has_worker: bool, detac
         for check_worker in checks:
             check_worker()
 
-    with Client(server, check=check) as client, reading_on_stderr(), ExitStack() as stack:
+    with RunClient(server, check=check) as client, reading_on_stderr(), ExitStack() as stack:
         job_to_send = with_project(job)
         if has_worker:
             checks.append(stack.enter_context(_local_worker(launch, job, server, client.address)).check)
@@ -115,24 +115,6 @@ def _local_worker(launch: Launch, job: Job, server: str, address: str) -> Worker
     return WorkerSupervisor(options, job=(script_job_id(job, address), job), key=run_key_for(address))
 
 
-@contextmanager
-def _record_attempt(directory: RunDirectory, job: Job) -> Iterator[None]:
-    """Record the start of an attempt, and how it ends."""
-    if directory.has_work and not directory.has_script:
-        raise RequestError(f"{directory.path} has the run of a job file: choose another directory with --run")
-    directory.begin(job, job.folder, 1)
-    result = {"status": "done", "reason": ""}
-    try:
-        yield
-    except BaseException as error:
-        result = {"status": "failed" if isinstance(error, Exception) else "interrupted", "reason": str(error)}
-        raise
-    finally:
-        # Ignore write errors such as a full disk, because the script has already saved its own results.
-        with suppress(RequestError):
-            directory.finish({}, result)
-
-
 def _restore(directory: RunDirectory, job: Job, leader: Leader) -> None:
     log.warning("files in %s are gone; the processes will save their state again", directory.path)
     leader.stop_server()
@@ -143,7 +125,7 @@ def _restore(directory: RunDirectory, job: Job, leader: Leader) -> None:
     leader.restart()
 
 
-def _save_output(client: Client, job_id: str, directory: RunDirectory) -> None:
+def _save_output(client: RunClient, job_id: str, directory: RunDirectory) -> None:
     """Append what all processes have printed to `logs/output.log`."""
     # The server may be gone, so wait only briefly. This also limits the time for each answer.
     client.absent_s = 3.0

@@ -53,7 +53,7 @@ def open_run(
         return
     with RunDirectory(run) as directory:
         if directory.has_script:
-            raise RequestError(f"{directory.path} has the run of a script: choose another directory")
+            raise RequestError(f"{directory.path} has the run of a script or a program: choose another directory")
         if directory.origin is not None:
             before = directory.origin.identity
             if not directory.has_work:

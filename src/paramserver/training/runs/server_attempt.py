@@ -14,7 +14,7 @@ from paramserver.client.progress.terminal import Progress
 from paramserver.client.progress.view import View
 from paramserver.models.loading.access import Access
 from paramserver.system.signals import Terminated
-from paramserver.training.client import Client
+from paramserver.training.client import RunClient
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.progress.stderr import WithNotes
@@ -48,7 +48,7 @@ class ServerAttempt(TrainingAttempt):
     _returns_on_ctrl_c = False
 
     #: Set before the job is submitted.
-    _client: Client
+    _client: RunClient
 
     def __init__(self, job: Job, directory: RunDirectory | None, access: Access, name: str = "") -> None:
         super().__init__(job, directory, access)
@@ -64,7 +64,7 @@ class ServerAttempt(TrainingAttempt):
         self._state = ""
         self._copier: SnapshotCopier | None = None
 
-    def detach(self, client: Client) -> Status:
+    def detach(self, client: RunClient) -> Status:
         """Submit the job and return its status. A later `train` with the same directory fetches its result."""
         self._connect(client)
         self.check_before_start()
@@ -77,7 +77,7 @@ class ServerAttempt(TrainingAttempt):
             )
         return client.status(self.job_id)
 
-    def _connect(self, client: Client) -> None:
+    def _connect(self, client: RunClient) -> None:
         self._client = client
         # The job already contains all files that should be sent.
         client.sends_files = False
@@ -87,7 +87,7 @@ class ServerAttempt(TrainingAttempt):
             # Record the attempt before submitting, so that the job id is on disk by the time the server has the job.
             self.begin(None)
 
-    def train(self, client: Client, progress: Progress | None) -> Result:
+    def train(self, client: RunClient, progress: Progress | None) -> Result:
         """Train, and stop the job if this client fails or the user interrupts it with Ctrl-C."""
         self._connect(client)
         self._reports_idle = self._logs_waits = not isinstance(progress, WithNotes)
@@ -114,9 +114,9 @@ class ServerAttempt(TrainingAttempt):
                 error.add_note(outcome)
             raise
 
-    def run(self, client: Client | InProcessClient, progress: Progress | None) -> Result:
+    def run(self, client: RunClient | InProcessClient, progress: Progress | None) -> Result:
         """Run the job, and submit it again if the server loses it."""
-        assert isinstance(client, Client)
+        assert isinstance(client, RunClient)
         self._client = client
         directory = self._directory
         was_done = False
@@ -140,10 +140,10 @@ class ServerAttempt(TrainingAttempt):
                 was_done = self._state == "done"
                 log.warning("the server has lost the job, and gets the newest snapshot in %s", directory.path)
 
-    def _submit(self, _client: Client | InProcessClient) -> None:
+    def _submit(self, _client: RunClient | InProcessClient) -> None:
         """Submit the job, or make the server continue it."""
         if not self._try_to_continue():
-            self._client.submit(self.sent, self.job_id, name=self._name)
+            self._client.submit(self.sent, job_id=self.job_id, name=self._name)
         self._is_submitted = True
         if self._directory:
             self._directory.history.create()
@@ -156,7 +156,7 @@ class ServerAttempt(TrainingAttempt):
         client = self._client
         if directory is None or (directory.is_new and not self._is_submitted):
             return False
-        if client.resume(self.sent, self.job_id, directory.state, name=self._name):
+        if client.resume(self.job_id, settings=self.sent, state=directory.state, name=self._name):
             if self._job.privacy is not None:
                 # Delete the local snapshot. It is never updated for a private job, so resuming from it later would
                 # repeat steps with new noise.
@@ -168,7 +168,7 @@ class ServerAttempt(TrainingAttempt):
         )
         return False
 
-    def _updates(self, _client: Client | InProcessClient) -> Generator[Update]:
+    def _updates(self, _client: RunClient | InProcessClient) -> Generator[Update]:
         if self._directory is None:
             yield from self._watch()
             return
@@ -181,7 +181,7 @@ class ServerAttempt(TrainingAttempt):
                 copier.update(update.status)
                 yield update
 
-    def _pull(self, client: Client | InProcessClient) -> None:
+    def _pull(self, client: RunClient | InProcessClient) -> None:
         """Fetch the parameters before a large state, because the server may keep both only until its next job."""
         super()._pull(client)
         if self._copier is not None:
@@ -230,7 +230,7 @@ class ServerAttempt(TrainingAttempt):
         """Stop the job if the server still runs it. Return what happened to it, for the user."""
         self._client.follow(self.job_id)
         try:
-            self._client.stop(_stop_reason(error), interrupt=isinstance(error, KeyboardInterrupt))
+            self._client.stop(reason=_stop_reason(error), interrupt=isinstance(error, KeyboardInterrupt))
         except (NotReady, JobFailed):
             return "the job had ended" if self._is_submitted else "the job was not started"
         except NotSaved as not_saved:

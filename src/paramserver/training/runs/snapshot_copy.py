@@ -22,7 +22,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_reader import remove_segments
 from paramserver.snapshots.files import folders_of, newest_snapshots, stored_partitions
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.training.client import Client
+from paramserver.training.client import RunClient
 from paramserver.wire.errors import Busy, JobLost, NotReady, Unreachable, from_rpc_error
 from paramserver.wire.job.schema import Job
 
@@ -89,7 +89,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
     Private jobs and jobs with `server.durability = "none"` are not copied. A failure is logged once.
     """
 
-    def __init__(self, client: Client, job: Job, state: Path) -> None:
+    def __init__(self, client: RunClient, job: Job, state: Path) -> None:
         self._client = client
         self._job = job
         self._state = state

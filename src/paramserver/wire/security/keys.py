@@ -96,6 +96,12 @@ def own_key(server: str = "") -> bytes | None:
     return _run_key(server) or _user_key()
 
 
+def lacks_key(server: str) -> bool:
+    """Return whether this process has no key at all for a server, not even a malformed one."""
+    is_given = server in _keys_by_server or os.environ.get(RUN_VARIABLE) or os.environ.get(KEY_VARIABLE)
+    return not is_given and not os.path.exists(key_file())
+
+
 def _run_key(server: str) -> bytes | None:
     """Return the key of the run that a server or this process belongs to; None if there is none."""
     if server in _keys_by_server:

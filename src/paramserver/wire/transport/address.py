@@ -11,7 +11,7 @@ from pathlib import Path
 
 from paramserver.system.sockets import HAS_UNIX_SOCKETS, unix_socket
 from paramserver.wire.errors import RequestError, Unreachable
-from paramserver.wire.security.keys import use_key_beside
+from paramserver.wire.security.keys import lacks_key, use_key_beside
 
 DEFAULT_PORT = 50051
 DEFAULT_SERVER = f"127.0.0.1:{DEFAULT_PORT}"
@@ -76,7 +76,8 @@ def addresses_of(server: Server) -> list[str]:
 
     Raises:
         RequestError: if an address is invalid.
-        Unreachable: if the file is missing or empty, or the function returns an empty string.
+        Unreachable: if the file is missing or empty, or the function returns an empty string. Also if there is neither
+            a key nor a server, so that callers wait: the first start of a server creates the key.
     """
     text = server() if callable(server) else server
     if not text and callable(server):
@@ -91,7 +92,10 @@ def addresses_of(server: Server) -> list[str]:
             raise Unreachable(f"there is no server address in {file}: the file is empty")
         for address in check_addresses(text):
             use_key_beside(file, address)
-    return check_addresses(text)
+    addresses = check_addresses(text)
+    if lacks_key(addresses[0]) and (cause := likely_cause(addresses[0])):
+        raise Unreachable(f"no server answers at {addresses[0]}: {cause}")
+    return addresses
 
 
 def split_address(address: str) -> tuple[str, int]:

@@ -22,7 +22,7 @@ from paramserver.torch.loop.replica.self_submitted_job import SelfSubmittedJob
 from paramserver.torch.loop.replica.session import ReplicaSession
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ScriptServiceStub
-from paramserver.wire.child_process import NAME_VARIABLE
+from paramserver.wire.child_process import NAME_VARIABLE, PROGRAM_VARIABLE
 from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError, Unreachable, from_rpc_error
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import enum_name
@@ -54,6 +54,8 @@ replicas: list[Replica] = []
 
 def find_server(argument: Server | None) -> Server:
     """Return the server of this process; empty if it trains alone. A rank of torchrun or srun becomes `launch` here."""
+    if os.environ.get(PROGRAM_VARIABLE):
+        raise RequestError("this file calls join, so it is a script: launch it without --program")
     from_environment = os.environ.get(SERVER_VARIABLE)
     if process.JOB_ID and from_environment:
         return from_environment

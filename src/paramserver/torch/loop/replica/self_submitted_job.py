@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import grpc
 
-from paramserver.client.connection.client import ControlClient
+from paramserver.client.connection.internal import InternalClient
 from paramserver.client.connection.retry import OUTAGE_TIMEOUT_S, open_channel
 from paramserver.client.script import script_job_id
 from paramserver.torch.loop.replica.peers import FellBehind
@@ -37,9 +37,9 @@ class SelfSubmittedJob:
         self._job = job
         self._job_name = job.script.name
         self._fail = fail
-        self._client = ControlClient(server, OUTAGE_TIMEOUT_S)
+        self._client = InternalClient(server, OUTAGE_TIMEOUT_S)
         self.job_id = script_job_id(job, self._client.address)
-        self._client.submit(job, self.job_id, name=self._job_name)
+        self._client.submit(job, job_id=self.job_id, name=self._job_name)
         self._report = pb.ReportRequest(worker=name, host=socket.gethostname(), planned=1)
         self._report.processes.add(name=name)
         self._status: int | None = None
@@ -80,7 +80,7 @@ class SelfSubmittedJob:
         elif not self._is_closed.wait(10 * _REPORT_INTERVAL_S):
             # Resubmit: the server has lost the job, or the job ended without this process. A queued job keeps its
             # position.
-            self._client.submit(self._job, self.job_id, name=self._job_name)
+            self._client.submit(self._job, job_id=self.job_id, name=self._job_name)
 
     def _ends_this_process(self, ended: pb.JobEnded) -> bool:
         # If an interrupted program is started again at once, the job may fail for lack of processes just then.

@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
-from contextlib import closing
 
 from numpy.typing import ArrayLike
 
-from paramserver.pull_push.arrays import parse_row_keys
-from paramserver.pull_push.calls import Calls
+from paramserver.pull_push.calls import RETRY_DELAY_S
+from paramserver.pull_push.environment import chosen_address, chosen_name
+from paramserver.pull_push.forks import check_not_forked
+from paramserver.training.client import Client
 from paramserver.wire.errors import NotReady
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server
 
 
 def read(
-    address: Server, name: str, *, rows: Mapping[str, ArrayLike] | None = None, timeout_s: float = 10.0
+    address: Server | None = None,
+    name: str | None = None,
+    *,
+    rows: Mapping[str, ArrayLike] | None = None,
+    timeout_s: float = 10.0,
 ) -> dict[str, Array]:
-    """Return the parameters of a job that `connect` has created, during training or after it.
+    """Return the current parameters of a program or a job, during training or after it.
 
-    All values belong to one version of θ.
+    All values belong to one version of θ. To read repeatedly, or to get that version, use `Client.pull`.
 
     Example:
         >>> import paramserver as ps
@@ -30,7 +36,7 @@ def read(
 
     Args:
         address: as in `connect`. With several servers, the coordinator is enough.
-        name: the name of the job.
+        name: the name or the id of the job. The default is as in `connect`.
         rows: integer keys of any shape, by the name of their table. Only these rows are copied and sent.
         timeout_s: how long to wait for the server, and for the job's first θ.
 
@@ -41,12 +47,19 @@ def read(
 
     Raises:
         JobFailed: if the server does not have the job.
+        NotReady: if the job has no parameters in time.
         RequestError: if a table is unknown, or your key may not read the job.
         Unreachable: if no server answers in time.
     """
-    with closing(Calls(address, timeout_s)) as calls:
-        if rows is None:
-            return calls.retry(lambda: calls.read(name, None), NotReady)[0]
-        wanted = parse_row_keys(rows)
-        distinct, _ = calls.retry(lambda: calls.read_rows(name, wanted), NotReady)
-        return {table: keys.spread(distinct[table]).copy() for table, keys in wanted.items()}
+    check_not_forked()
+    name = chosen_name(name)
+    deadline = time.monotonic() + timeout_s
+    with Client(chosen_address(address), timeout_s) as client:
+        client.absent_s = timeout_s
+        while True:
+            try:
+                return client.pull(name, rows=rows)[0]
+            except NotReady:
+                if time.monotonic() >= deadline:
+                    raise
+            time.sleep(RETRY_DELAY_S)
