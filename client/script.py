@@ -25,7 +25,15 @@ from paramserver.models.files.returned_files import is_returnable
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.system.signals import Terminated
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobFailed, JobLost, ParamserverError, ProtocolError, RequestError, ScriptFailed
+from paramserver.wire.errors import (
+    JobFailed,
+    JobLost,
+    ParamserverError,
+    ProtocolError,
+    RequestError,
+    ScriptFailed,
+    Unreachable,
+)
 from paramserver.wire.job.identity import identity_of
 from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.states import enum_name
@@ -133,12 +141,21 @@ def run_script(
         reply, last_error = _follow(client, job, job_id, run, after)
     except KeyboardInterrupt as error:
         is_stopped = not joins_running_job and (has_own_worker or not isinstance(error, Terminated))
-        if is_stopped:
-            with suppress(ParamserverError):
-                client.stop(reason="interrupted", interrupt=True)
-        error.add_note("the same command continues from the saved state" if is_stopped else "the job continues")
+        error.add_note(_interrupt(client) if is_stopped else "the job continues")
         raise
     _finish(client, job, run, reply, last_error)
+
+
+def _interrupt(client: InternalClient) -> str:
+    """Stop the client's job after Ctrl-C, and return what the user should know."""
+    try:
+        client.check_answering()
+        client.stop(reason="interrupted", interrupt=True)
+    except Unreachable:
+        return "the server does not answer, so the job is not stopped; the same command continues it"
+    except ParamserverError:
+        pass
+    return "the same command continues from the saved state"
 
 
 def _submit(client: InternalClient, job: Job, job_id: str, run: Path, is_active: bool = False) -> None:

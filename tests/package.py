@@ -1,4 +1,4 @@
-"""`make wheel`: checks that a wheel has every file of the package, and trains the README's example with it.
+"""`make wheel`: checks that a wheel has every file of the package, and trains a tutorial's example with it.
 
     python -m tests.package WHEEL
 
@@ -50,9 +50,9 @@ def differences(wheel: Path) -> list[str]:
 
 
 def train_in_a_new_environment(wheel: Path, folder: Path) -> None:
-    """Install the wheel in `folder`, and check that the README's job prints what it says."""
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    code, output = re.findall(r"```python\n([^`]*)```\n\n```\n(.*?)```", readme, re.DOTALL)[0]
+    """Install the wheel in `folder`, and check that a tutorial's job prints what it says."""
+    tutorial = (ROOT / "docs/tables.md").read_text(encoding="utf-8")
+    code, output = re.findall(r"```python\n([^`]*load_digits[^`]*)```\n\n```\n(.*?)```", tutorial, re.DOTALL)[0]
     venv.create(folder / "venv")
     python = folder / "venv" / ("Scripts" if sys.platform == "win32" else "bin") / "python"
     install = [sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile"]
@@ -62,7 +62,7 @@ def train_in_a_new_environment(wheel: Path, folder: Path) -> None:
     printed = subprocess.check_output([python, "-c", code], cwd=folder, env=environment, text=True, timeout=300)
     # The last digits of the accuracy differ between processors.
     if printed[:4] != output[:4] or printed.splitlines()[1:] != output.splitlines()[1:]:
-        sys.exit(f"the README's example printed\n{printed}instead of\n{output}")
+        sys.exit(f"a tutorial's example printed\n{printed}instead of\n{output}")
 
 
 def main(wheel: Path) -> None:
@@ -70,7 +70,7 @@ def main(wheel: Path) -> None:
         sys.exit(f"{wheel} differs from the sources in {len(wrong)} files: {', '.join(wrong[:10])}")
     with TemporaryDirectory() as folder:
         train_in_a_new_environment(wheel, Path(folder))
-    print(f"{wheel} has every file of the package, and trains the README's example in a new environment")
+    print(f"{wheel} has every file of the package, and trains a tutorial's example in a new environment")
 
 
 if __name__ == "__main__":

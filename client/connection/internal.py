@@ -8,6 +8,7 @@ from typing import Any, TypeVar, cast
 
 from paramserver.client.connection.client import ControlClient
 from paramserver.client.connection.retry import (
+    RetryPolicy,
     stream_replies,
 )
 from paramserver.client.connection.status import Status
@@ -24,6 +25,9 @@ from paramserver.wire.transport.address import port_of
 
 T = TypeVar("T")
 
+#: How long a client that was interrupted waits for a sign of its server.
+INTERRUPTED_TIMEOUT_S = 3.0
+
 
 class InternalClient(ControlClient):
     """A client with the calls that are not part of the public interface."""
@@ -32,6 +36,15 @@ class InternalClient(ControlClient):
         """Call this client's `check` callback, if it has one."""
         if self._check is not None:
             self._check()
+
+    def check_answering(self) -> None:
+        """Raise `Unreachable` unless the server answers within `INTERRUPTED_TIMEOUT_S`.
+
+        Call this after Ctrl-C, before a call without a deadline, which would wait half a minute for a frozen server.
+        """
+        request = pb.StatusRequest(without_data=True)
+        retry = RetryPolicy(self._locate, INTERRUPTED_TIMEOUT_S, self._check)
+        retry.call(lambda left_s: self._control.Status(request, timeout=left_s))
 
     def send_files(self, job: Job, job_id: str) -> Job:
         """Upload the job's project files without submitting it, and return the job with a reference to them."""

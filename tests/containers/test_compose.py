@@ -175,7 +175,7 @@ def first_step(output: str) -> int:
 
 
 def test_the_command_of_the_readme_uses_all_four_workers(clone: Shell) -> None:
-    (up,) = re.findall(r"docker compose up .*", (ROOT / "README.md").read_text(encoding="utf-8"))
+    (up,) = re.findall(r"docker compose up --.*", (ROOT / "README.md").read_text(encoding="utf-8"))
     output = clone.run(up)
     assert re.findall(r"step \d+/.* (\d+) workers", output)[-1] == "4", output
     assert "left out" not in output

@@ -180,7 +180,8 @@ class StepSource:
             event = self._session.next_event(min(POLL_INTERVAL_S, timeout_s))
             if event is None and time.monotonic() >= began + timeout_s:
                 return
-            if event is None or isinstance(event, pb.JobEnded):
+            # Do not poll during a limited wait, as after Ctrl-C: a frozen server would hold that call much longer.
+            if (event is None and timeout_s == math.inf) or isinstance(event, pb.JobEnded):
                 self._poll(began)
             if event is not None:
                 self._on_event(event)

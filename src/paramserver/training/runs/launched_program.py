@@ -22,7 +22,7 @@ from paramserver.launch.ranks.roles import Exit
 from paramserver.server.engine.placement.ranks import is_blocked
 from paramserver.system.new_files import make_private
 from paramserver.tabular.saved_model import JOB_FILE, THETA_FILE
-from paramserver.training.client import Client
+from paramserver.training.client import RunClient
 from paramserver.training.directory.files import PROGRAMS_FOLDER, job_text, read_text, wrap_disk_errors
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import RunIdentity
@@ -42,9 +42,6 @@ _POLL_INTERVAL_S = 0.2
 
 #: After a failure or an interruption, the ranks have this long to end their processes before the server stops.
 _STOP_TIMEOUT_S = 1.0
-
-#: After an interruption, the parameters are saved only if the server answers within this time.
-_INTERRUPTED_TIMEOUT_S = 3.0
 
 
 def launch_program(launch: Launch, command: Job, on_start: Callable[[], None]) -> None:
@@ -76,7 +73,7 @@ def launch_program(launch: Launch, command: Job, on_start: Callable[[], None]) -
         invite_ranks(leader, launch, command.folder)
         leader.start()
         on_start()
-        client = stack.enter_context(Client(leader.address, START_TIMEOUT_S, leader.check))
+        client = stack.enter_context(RunClient(leader.address, START_TIMEOUT_S, leader.check))
         _continue_earlier_job(client, directory)
         leader.open_for_program()
         try:
@@ -85,9 +82,9 @@ def launch_program(launch: Launch, command: Job, on_start: Callable[[], None]) -
             leader.roster.begin(leader.check_ranks, _STOP_TIMEOUT_S)
             if isinstance(error, KeyboardInterrupt):
                 # A program without `steps` can end only in this way, so its user needs θ now.
-                with suppress(ParamserverError), Client(leader.address, _INTERRUPTED_TIMEOUT_S) as impatient:
-                    impatient.absent_s = _INTERRUPTED_TIMEOUT_S
-                    result |= _save_parameters(impatient, directory)
+                with suppress(ParamserverError):
+                    client.check_answering()
+                    result |= _save_parameters(client, directory)
                 error.add_note("the same command continues from the saved state")
             raise
         result |= _save_parameters(client, directory)
@@ -110,7 +107,7 @@ def _prepare_state(directory: RunDirectory, program: Program, before: Mapping[st
     return state.relative_to(directory.path)
 
 
-def _continue_earlier_job(client: Client, directory: RunDirectory) -> None:
+def _continue_earlier_job(client: RunClient, directory: RunDirectory) -> None:
     """Let a job that has failed try again, and say so if the job has nothing left to do."""
     status = client.status()
     if status.state == "failed":
@@ -124,7 +121,7 @@ def _continue_earlier_job(client: Client, directory: RunDirectory) -> None:
         )
 
 
-def _wait_for_exits(leader: Leader, client: Client, program: Program) -> None:
+def _wait_for_exits(leader: Leader, client: RunClient, program: Program) -> None:
     exits: dict[int, Exit] = {}
     while len(exits) < program.workers:
         wait_until(lambda: False, leader.check, _POLL_INTERVAL_S)
@@ -141,7 +138,7 @@ def _wait_for_exits(leader: Leader, client: Client, program: Program) -> None:
             _check_can_finish(client, sorted(exits))
 
 
-def _check_can_finish(client: Client, ended_ranks: list[int]) -> None:
+def _check_can_finish(client: RunClient, ended_ranks: list[int]) -> None:
     """Raise `JobFailed` if the job would wait forever for ranks whose processes have ended."""
     status = client.status()
     if not status.job_id or status.state in FINAL_STATES:
@@ -154,7 +151,7 @@ def _check_can_finish(client: Client, ended_ranks: list[int]) -> None:
         )
 
 
-def _save_parameters(client: Client, directory: RunDirectory) -> dict[str, Any]:
+def _save_parameters(client: RunClient, directory: RunDirectory) -> dict[str, Any]:
     """Write θ to the run directory, say where it is, and return the entries of the result."""
     status = client.status()
     if not status.job_id:

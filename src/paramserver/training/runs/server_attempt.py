@@ -229,6 +229,8 @@ class ServerAttempt(TrainingAttempt):
     def _withdraw(self, error: BaseException) -> str:
         """Stop the job if the server still runs it. Return what happened to it, for the user."""
         self._client.follow(self.job_id)
+        if isinstance(error, KeyboardInterrupt):
+            self._client.check_answering()
         try:
             self._client.stop(reason=_stop_reason(error), interrupt=isinstance(error, KeyboardInterrupt))
         except (NotReady, JobFailed):
