@@ -16,7 +16,8 @@ import grpc
 from paramserver.system.signals import on_end
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, NotAllowed, PeerGone, ProtocolError, Unreachable, from_rpc_error
-from paramserver.wire.logs import duration
+from paramserver.wire.logs import OUTAGE_LOG_DELAY_S, duration
+from paramserver.wire.security.printable import printable
 from paramserver.wire.transport.address import likely_cause
 from paramserver.wire.transport.handshake import check_key
 from paramserver.worker.blas_threads import single_threaded_blas
@@ -101,13 +102,11 @@ async def _work_and_reconnect(
     #: The time of the last attempt at which the worker's name was not refused.
     name_free_at = waiting_since
     limit = "without a time limit" if math.isinf(patience_s) else f"for up to {duration(patience_s)}"
-    addresses: Sequence[str] = ()
-    #: Why no server answers. None: not looked up yet. Empty: no cause was found, or the worker has joined since.
-    cause: str | None = None
+    addresses: Sequence[str]
+    has_ever_joined = False
     #: Reasons that were logged since the worker last joined. Each is logged once.
     logged_reasons: set[str] = set()
     while True:
-        last_addresses = addresses
         joined = False
         name_clash = None
         try:
@@ -120,22 +119,16 @@ async def _work_and_reconnect(
             joined = worker_session.joined
         now = time.monotonic()
         where = f" at {','.join(addresses)}" if addresses else ""
-        if addresses != last_addresses:
-            cause = None
         if joined:
             backoff_s = FIRST_BACKOFF_S
             waiting_since = now
             reminded_at = now
-            cause = ""
+            has_ever_joined = True
             logged_reasons.clear()
         elif name_clash is None:
             # Check on every attempt, because the server may have been restarted with another key.
             for address in addresses:
                 await asyncio.to_thread(check_key, address)
-            if cause is None:
-                cause = await _likely_cause(addresses)
-                if cause:
-                    log.warning("no server answers%s: %s", where, cause)
         if name_clash is None:
             name_free_at = now
         elif now - name_free_at > name_timeout_s:
@@ -143,14 +136,17 @@ async def _work_and_reconnect(
         if now - waiting_since > patience_s:
             if name_clash is not None:
                 raise name_clash
-            # If no cause is known yet, look for one before giving up.
-            cause = cause or await _likely_cause(addresses)
-            raise Unreachable(f"no server answers{where} for {patience_s:g} s: {cause or reason}")
+            if cause := await _likely_cause(addresses):
+                raise Unreachable(f"no server answers{where} for {patience_s:g} s: {cause}")
+            raise Unreachable(f"gave up after {patience_s:g} s: {reason}")
         # Jitter spreads the load when many workers reconnect.
         delay = backoff_s * random.uniform(0.5, 1.0)
-        # Do not warn about a missing address at once: the server may still be starting.
-        if reason not in logged_reasons and (addresses or backoff_s == MAX_BACKOFF_S):
+        # Do not warn at once about a server that may still be starting, or whose address is missing.
+        is_fault = name_clash is not None or (has_ever_joined and bool(addresses))
+        if reason not in logged_reasons and (is_fault or now - waiting_since >= OUTAGE_LOG_DELAY_S):
             logged_reasons.add(reason)
+            if not is_fault and (cause := await _likely_cause(addresses)):
+                reason = f"no server answers{where}: {cause}"
             log.warning(
                 "%s; trying again %s", reason, limit if name_clash is None else f"for up to {duration(name_timeout_s)}"
             )
@@ -175,11 +171,14 @@ async def _follow(addresses: Sequence[str], worker_session: Conversation) -> tup
             failure = from_rpc_error(error, ",".join(addresses))
             if isinstance(failure, ProtocolError | NotAllowed):
                 raise failure from None
+            if isinstance(failure, Unreachable):
+                # A server may have answered, for example to say that the worker's rank is still taken.
+                return f"cannot join the server at {','.join(addresses)}: {printable(error.details() or '')}", None
             return str(failure), failure if isinstance(failure, Busy) else None
         except (PeerGone, Unreachable) as error:
             return str(error), None
         except asyncio.CancelledError:
-            await _leave(streams[0], worker_session.leave)
+            await asyncio.gather(*(_leave(stream, worker_session.leave) for stream in streams))
             raise
     return "the server ended the stream", None
 
@@ -190,7 +189,7 @@ async def _likely_cause(addresses: Sequence[str]) -> str:
 
 
 async def _leave(stream: Stream, leave: pb.Leave) -> None:
-    """Return the leases, so that other workers get the shards at once."""
+    """Tell a server that the worker leaves. Other workers then get its shards at once, and no death is logged."""
     with contextlib.suppress(grpc.RpcError, asyncio.TimeoutError, ProtocolError):
         async with asyncio.timeout(LEAVE_TIMEOUT_S):
             await stream.send(pb.TrainRequest(leave=leave))

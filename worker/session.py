@@ -315,9 +315,11 @@ class WorkerSession:
             await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(platform=platform)))
 
     async def _on_refusal(self, refusal: pb.Refusal) -> None:
-        is_expected = refusal.code in (pb.Refusal.CODE_SUPERSEDED, pb.Refusal.CODE_STALE)
+        # A push that arrives after the end of the job is fenced.
+        is_expected = refusal.code in (pb.Refusal.CODE_SUPERSEDED, pb.Refusal.CODE_STALE, pb.Refusal.CODE_FENCED)
         level = logging.INFO if is_expected or not self.logs_failures else logging.WARNING
-        log.log(level, "shard %d, step %d was refused: %s", refusal.shard, refusal.step, refusal.reason)
+        outcome = "did not count" if is_expected else "was refused"
+        log.log(level, "shard %d, step %d %s: %s", refusal.shard, refusal.step, outcome, refusal.reason)
         if refusal.code == pb.Refusal.CODE_DUPLICATE:
             return
         was_last = self.servers.sent.refuse(refusal.shard, refusal.step)

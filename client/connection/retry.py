@@ -15,7 +15,7 @@ import grpc
 
 from paramserver.system.linux.progress import Meter, sockets
 from paramserver.wire.errors import Unreachable, from_rpc_error
-from paramserver.wire.logs import duration
+from paramserver.wire.logs import OUTAGE_LOG_DELAY_S, duration
 from paramserver.wire.security.printable import printable
 from paramserver.wire.transport.address import Server, addresses_of, likely_cause, port_of
 from paramserver.wire.transport.grpc_channels import KEEPALIVE_OPTIONS
@@ -31,8 +31,6 @@ OUTAGE_TIMEOUT_S = 600.0
 
 #: A call logs nothing about waiting if its timeout is no longer than this.
 SHORT_TIMEOUT_S = 30.0
-#: An outage shorter than this is not logged.
-OUTAGE_LOG_DELAY_S = 3.0
 #: Time between reminders that the client is still waiting.
 REMINDER_INTERVAL_S = 120.0
 #: Time between reconnects during an outage. An open channel looks up an unknown name only every two minutes.

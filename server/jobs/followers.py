@@ -22,6 +22,7 @@ from paramserver.server.controller.running_job import RunningJob, has_valid_stat
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, NotReady, ParamserverError, StateError, Unreachable
+from paramserver.wire.logs import OUTAGE_LOG_DELAY_S
 from paramserver.wire.tensors.partitions import Place, partition_layouts
 
 log = logging.getLogger(__name__)
@@ -56,6 +57,9 @@ class Followers:
         self.all_connected = not addresses
         self._connected_event = asyncio.Event()
         self.why_not_connected = "the other servers have not been reached yet"
+        #: When the current outage began, and the last warning about it.
+        self._missing_since = time.monotonic()
+        self._logged_reason = ""
 
     def check(self) -> None:
         """Raise `Unreachable` while a follower is missing."""
@@ -71,7 +75,8 @@ class Followers:
     async def lead(self, coordinator: Coordinator, on_change: Callable[[], None]) -> None:
         """Connect to the followers, and again whenever one is lost, until cancelled; call `on_change` after each."""
         backoff_s = MIN_BACKOFF_S
-        logged_reason = ""
+        if not self.all_connected:
+            log.info("waiting for the other servers at %s", ", ".join(self._addresses))
         while True:
             began = time.monotonic()
             try:
@@ -79,9 +84,10 @@ class Followers:
             except ParamserverError as error:
                 self.why_not_connected = str(error)
             backoff_s = MIN_BACKOFF_S if time.monotonic() - began > MAX_BACKOFF_S else min(2 * backoff_s, MAX_BACKOFF_S)
-            if self.why_not_connected != logged_reason:
-                logged_reason = self.why_not_connected
-                log.warning("%s; trying to reach all servers again", logged_reason)
+            is_lasting = time.monotonic() >= self._missing_since + OUTAGE_LOG_DELAY_S
+            if is_lasting and self.why_not_connected != self._logged_reason:
+                self._logged_reason = self.why_not_connected
+                log.warning("%s; trying to reach all servers again", self._logged_reason)
             on_change()
             await asyncio.sleep(backoff_s * random.uniform(0.5, 1.0))
 
@@ -96,6 +102,10 @@ class Followers:
             await asyncio.gather(never, *(asyncio.shield(remote.broken) for remote in self.remotes))
         except ParamserverError as error:
             lost = Unreachable(str(error))
+            if self.all_connected:
+                self._missing_since = time.monotonic()
+                self._logged_reason = ""
+                log.info("waiting for the other servers: %s", error)
             raise
         finally:
             self.all_connected = False

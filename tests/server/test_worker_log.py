@@ -6,12 +6,14 @@ import json
 import re
 import signal
 import socket
+from datetime import datetime
 from typing import Any
 
 import pytest
 
+from paramserver.v1 import paramserver_pb2 as pb
 from tests.support.processes.cluster import DEADLINE_S, Cluster, job_process, signal_family, until
-from tests.support.processes.servers import kill
+from tests.support.processes.servers import Servers, kill, partitioned
 from tests.support.workloads.regression import data, job
 
 JSON = ("--log-format", "json")
@@ -43,6 +45,33 @@ def test_without_a_job_each_worker_has_one_line_for_its_start_and_one_for_its_en
     assert death["message"].startswith(f"worker killed at {death['address']} (host {death['host']}, ")
     assert death["key"]
     assert death["message"].endswith(f", key {death['key']}) died: its connection broke")
+
+
+def test_a_normal_end_on_two_servers_logs_no_warning(cluster: Cluster) -> None:
+    data(cluster.folder)
+    servers = Servers(cluster, 2)
+    workers = servers.workers("a", "b")
+    line_search: dict[str, Any] = {
+        "task": {"use": "linear_regression"},
+        "data": {"source": "builtin:linear", "batch_size": 0, "shards": 8},
+    }
+    line_search |= {"optimizer": {"name": "lbfgs"}}
+    assert servers.coordinator.train(partitioned(line_search, 2)).state == "done"
+    servers.coordinator.submit(partitioned(job(train__steps=10**8), 2))
+    servers.coordinator.when(lambda status: status.state == "train" and status.version > 10)
+    servers.coordinator.stub.Stop(pb.StopRequest())
+    for process in (*workers, *(control.process for control in reversed(servers.controls))):
+        process.terminate()
+        process.wait(DEADLINE_S)
+    assert " WARNING " not in cluster.logs()
+
+
+def test_a_coordinator_warns_only_if_a_follower_stays_away(cluster: Cluster) -> None:
+    cluster.server("127.0.0.1:0", "--partition", "0/2", "--peers", f"127.0.0.1:{cluster.port()}", *JSON)
+    (warning,) = until(lambda: [each for each in records(cluster) if each["level"] == "warning"], "the warning")
+    assert warning["message"].endswith("trying to reach all servers again")
+    waited = datetime.fromisoformat(warning["time"]) - datetime.fromisoformat(records(cluster)[0]["time"])
+    assert waited.total_seconds() > 2
 
 
 @pytest.mark.long

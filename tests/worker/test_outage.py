@@ -10,10 +10,13 @@ from typing import Any
 
 import pytest
 
-from paramserver.wire.errors import Busy
+from paramserver.wire.errors import Busy, Unreachable
 from paramserver.worker import job_process as command
 from paramserver.worker import reconnect
+from paramserver.worker.identity import WorkerIdentity
+from paramserver.worker.session import WorkerSession
 from tests.support.command_line import job_process_options
+from tests.support.processes.cluster import Cluster
 
 
 def test_the_same_reason_is_logged_once_for_each_outage(
@@ -37,14 +40,15 @@ def test_the_same_reason_is_logged_once_for_each_outage(
     monkeypatch.setattr(reconnect, "_likely_cause", unknown)
     monkeypatch.setattr(reconnect, "check_key", lambda _address: None)
     monkeypatch.setattr(reconnect, "FIRST_BACKOFF_S", 0.0)
+    monkeypatch.setattr(reconnect, "OUTAGE_LOG_DELAY_S", 0.0)
     asyncio.run(reconnect.work(lambda: ["127.0.0.1:1"], session, patience_s=60))
     assert [record.message for record in caplog.records] == [
         "no server answers: refused; trying again for up to 60 s"
     ] * 2
 
 
-def pass_time(monkeypatch: pytest.MonkeyPatch, outcomes: list[tuple[str, Busy | None]]) -> None:
-    """Let every attempt to connect take ten seconds and have the next outcome. After the last, stop the worker."""
+def pass_time(monkeypatch: pytest.MonkeyPatch, outcomes: list[tuple[str, Busy | None]], each_s: float = 10) -> None:
+    """Let every attempt to connect take `each_s` seconds and have the next outcome. After the last, stop the worker."""
     count = len(outcomes)
 
     async def follow(_addresses: Sequence[str], _session: object) -> tuple[str, Busy | None]:
@@ -56,7 +60,28 @@ def pass_time(monkeypatch: pytest.MonkeyPatch, outcomes: list[tuple[str, Busy | 
     monkeypatch.setattr(reconnect, "likely_cause", lambda _address: "")
     monkeypatch.setattr(reconnect, "check_key", lambda _address: None)
     monkeypatch.setattr(reconnect, "FIRST_BACKOFF_S", 0.0)
-    monkeypatch.setattr(reconnect, "time", SimpleNamespace(monotonic=lambda: 10.0 * (count - len(outcomes))))
+    monkeypatch.setattr(reconnect, "time", SimpleNamespace(monotonic=lambda: each_s * (count - len(outcomes))))
+
+
+@pytest.mark.parametrize(
+    ("seconds", "lines"), [(4, []), (20, ["no server answers at a:1: nobody listens; trying again for up to 60 s"])]
+)
+def test_a_worker_that_starts_before_its_server_warns_only_if_the_wait_lasts(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, seconds: int, lines: list[str]
+) -> None:
+    pass_time(monkeypatch, [("refused", None)] * seconds, each_s=1)
+    monkeypatch.setattr(reconnect, "likely_cause", lambda _address: "nobody listens")
+    session: Any = SimpleNamespace(joined=False)
+    asyncio.run(reconnect.work(lambda: ["a:1"], session, 60))
+    assert caplog.messages == lines
+
+
+def test_a_server_that_refuses_the_worker_is_not_said_to_be_silent(cluster: Cluster) -> None:
+    follower = cluster.server("127.0.0.1:0", "--partition", "1/2")
+    coordinator = cluster.server("127.0.0.1:0", "--partition", "0/2", "--peers", f"127.0.0.1:{cluster.port()}")
+    session = WorkerSession(WorkerIdentity("w"))
+    with pytest.raises(Unreachable, match=r"^gave up after 0 s: cannot join the server at "):
+        asyncio.run(reconnect.work(lambda: [coordinator.address, follower.address], session, 0))
 
 
 def test_a_worker_without_a_timeout_waits_over_an_hour_and_logs_three_lines(

@@ -334,7 +334,8 @@ class Server:
             case "refusal":
                 address = self.stream.address
                 refusal = message.refusal
-                log.warning("%s refused shard %d, step %d: %s", address, refusal.shard, refusal.step, refusal.reason)
+                # A follower refuses only late pushes, as at the end of a job. The coordinator reports invalid ones.
+                log.info("%s did not count shard %d, step %d: %s", address, refusal.shard, refusal.step, refusal.reason)
             case "rows" | "ended":
                 # Ignore messages left over from abandoned work.
                 pass

@@ -10,6 +10,7 @@ from paramserver.server.controller.remote.arrivals import Arrivals, GradientId
 from paramserver.server.controller.remote.remote_partition import RemotePartition
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
+from paramserver.server.engine.line_search import has_settled
 from paramserver.server.partition.intake import Received
 from paramserver.server.partition.partition import Partition
 from paramserver.server.storage.wal import WriteAheadLog
@@ -120,7 +121,9 @@ class PendingTensors:
                 bad = report.bad
                 if bad.shard < len(self._engine.shards):
                     self._forget(bad.shard, self._engine.shards[bad.shard].term, bad.step)
-                self._feed(ev.Misbehaved(bad.worker, bad.shard, bad.step, f"{remote.name}: {bad.reason}"))
+                # Followers do not learn of the version with which a line search ends, so they take it for an error.
+                if not has_settled(self._engine):
+                    self._feed(ev.Misbehaved(bad.worker, bad.shard, bad.step, f"{remote.name}: {bad.reason}"))
             case "broken":
                 # If the job is done, the check of its result finds the failure.
                 if self._engine.phase != "done":

@@ -74,7 +74,7 @@ class Persistence:
         if directory is not None and isinstance(controller, Controller):
             controller.partition.use_folder(directory.path)
         if directory is None or controller.job.server.durability == "none":
-            log.warning("durability is %s", self.describe())
+            log.info("durability is %s", self.describe())
             return
         remove_segments(directory.path, except_tag=directory.tag)
         if not isinstance(controller, Controller):

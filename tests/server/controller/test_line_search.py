@@ -14,14 +14,18 @@ from sklearn.linear_model import LogisticRegression, PoissonRegressor
 import paramserver as ps
 from paramserver.models.batches import Batch
 from paramserver.models.loading.access import Access
+from paramserver.server.controller.controller import Controller
 from paramserver.server.engine import events as ev
+from paramserver.server.engine.leases import WorkerState
 from paramserver.server.rpc.status import describe_job
 from paramserver.training.in_process.client import InProcessClient
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import GradientComputation
 from paramserver.worker.exchange.gradient import Gradient
 from tests.support.server.in_process import Training, at_once
+from tests.support.server.several_servers import train
 
 SEARCH: dict[str, Any] = {"optimizer": "lbfgs", "batch_size": 0, "dtype": "float64", "workers": 0}
 
@@ -154,3 +158,20 @@ def test_the_duration_of_a_line_search_is_not_forecast_from_the_step_limit() -> 
     job = make_job(train={"steps": 10**9}, data={"source": "builtin:digits", "batch_size": 0})
     with InProcessClient(job, Access.unrestricted(Path.cwd())) as client:
         assert client.forecast(2) <= 0
+
+
+def test_a_follower_may_refuse_the_last_version_without_blaming_the_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    feed = Controller.feed
+    watched: list[WorkerState] = []
+
+    def refuse_at_the_end(controller: Controller, event: Any) -> None:
+        feed(controller, event)
+        if controller.engine.is_finishing and not controller.engine.ended and not watched:
+            watched.append(controller.engine.workers["a"])
+            bad = pb.Bad(worker="a", reason="computed at version 6, θ is at version 5")
+            controller.on_follower_report(controller.remotes[0], pb.FollowResponse(bad=bad))
+
+    monkeypatch.setattr(Controller, "feed", refuse_at_the_end)
+    data = {"source": "builtin:diabetes", "batch_size": 0, "standardize": True, "validation": "builtin:diabetes"}
+    train(monkeypatch, make_job(data=data), 2)
+    assert [worker.faults for worker in watched] == [0]
