@@ -229,3 +229,18 @@ def test_the_earlier_model_decides_whether_features_are_standardised(tmp_path: P
         for start in (first, str(first.run)):
             now = ps.train("linear_regression", (x, Y * 5), start=start, epochs=2, workers=0)
             assert now.model.saved.job.data.standardize == (not how)
+
+
+@pytest.mark.parametrize("is_file", [False, True])
+def test_a_new_column_is_left_out_with_a_note(is_file: bool, tmp_path: Path) -> None:
+    houses = pd.DataFrame(np.random.default_rng(1).normal(size=(60, 4)), columns=["area", "age", "floor", "price"])
+    settings: dict[str, Any] = {"label": "price", "workers": 0}
+    first = ps.train("linear_regression", houses[["area", "price"]], **settings)
+    houses.to_csv(tmp_path / "houses.csv", index=False)
+    data = tmp_path / "houses.csv" if is_file else houses
+
+    def notes(*ignore: str) -> str:
+        return " ".join(ps.train("linear_regression", data, start=first, ignore=[*ignore], **settings).data.notes)
+
+    assert "columns that the earlier model does not know are left out: 'age'. To use" in notes("floor")
+    assert "left out" not in notes("floor", "age")

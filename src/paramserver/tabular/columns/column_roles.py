@@ -45,6 +45,8 @@ class ColumnChoice:
     has_label: bool = True
     #: The columns of the training data; None when reading the training data itself.
     known: TrainingColumns | None = None
+    #: Whether the rows train an earlier model further. `known` then has the columns of that model.
+    is_warm_start: bool = False
 
 
 @dataclass(frozen=True, slots=True)

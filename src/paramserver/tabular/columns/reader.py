@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.tabular.columns.cells import Kind
-from paramserver.tabular.columns.column_roles import ALL_FEATURES, UNNAMED_LABEL_PREFIX, Columns
+from paramserver.tabular.columns.column_roles import ALL_FEATURES, UNNAMED_LABEL_PREFIX, Columns, clean_names
 from paramserver.tabular.columns.column_types import LOOKALIKE_PATTERNS, ColumnConverter
 from paramserver.tabular.columns.hashing import hash_cells
 from paramserver.tabular.source import Rows, Source
@@ -95,6 +95,10 @@ class TableReader:
         self._hashed_columns = [features.index(name) for name in hashed_names]
         #: The names of the columns that are read.
         self.names = [each.name for each in (*self._features, self._label, self._weight) if each is not None]
+        wanted = clean_names(choice.features) or columns.names
+        unused = {*wanted} - {*self.names, *clean_names(choice.ignore)}
+        #: The columns that would be features if the earlier model of a warm start had them.
+        self._new_columns = [name for name in columns.names if name in unused and choice.is_warm_start]
         #: The columns that are read, and whose first values decide their kind.
         self.names_without_kind = [name for name in self.names if name not in kinds and name != weight]
         #: The names of the features; empty if the table has no header and no hashed columns.
@@ -141,6 +145,11 @@ class TableReader:
         if self._label is not None:
             record_label_kind(source, self._label)
         source.notes = tuple(self._notes(rows.x.shape[0])) if self._is_training_data else ()
+        if self._new_columns:
+            source.notes += (
+                f"{Path(self._origin).name}: columns that the earlier model does not know are left out: "
+                f"{', '.join(map(repr, self._new_columns)):.200}. To use them, train a new model without start",
+            )
         return source
 
     def _read_feature(self, number: int, cells: Any, place: Callable[[int], str]) -> NDArray[Any]:

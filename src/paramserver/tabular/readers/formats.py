@@ -237,7 +237,7 @@ def training_reader(job: Job, access: Access, learnt: pb.DatasetStats | None = N
     Raises:
         DataError: if the source is missing or malformed.
     """
-    choice = column_choice(job.data) if learnt is None else known_columns(job, learnt)
+    choice = column_choice(job.data) if learnt is None else known_columns(job, learnt) | {"is_warm_start": True}
     return DataReader(job.data.source, job.data.label, access, **choice)
 
 
