@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from itertools import islice
 
 import numpy as np
@@ -121,3 +122,26 @@ def test_a_worker_that_leaves_just_after_a_crash_hears_of_its_lost_pushes(
                 break
             server.push(ONE)
     assert "the server has lost the pushes of steps 0 to 2" in caplog.text
+
+
+@pytest.mark.parametrize("rank", [0, None])
+def test_a_worker_blames_a_frozen_follower_and_not_itself(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture, rank: int | None
+) -> None:
+    servers = Servers(cluster, 2)
+    follower = servers.controls[1].process
+
+    def thaw() -> None:
+        try:
+            until(lambda: "waiting for" in caplog.text, "the worker to say why it waits")
+        finally:
+            follower.send_signal(signal.SIGCONT)
+
+    with connect(servers.addresses, "frozen", rank=rank) as server:
+        for step in server.steps():
+            if step == 1:
+                follower.send_signal(signal.SIGSTOP)
+                in_thread(thaw)
+            server.push(ONE)
+    assert "waiting for one of the servers or the network" in caplog.text
+    assert "(computing)" not in caplog.text

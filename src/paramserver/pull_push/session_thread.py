@@ -37,6 +37,7 @@ class SessionThread:
         self._requests: queue.SimpleQueue[tuple[Step, Request]] = queue.SimpleQueue()
         #: Wakes the session if it waits for a request in its event loop; otherwise None.
         self._wake: asyncio.Event | None = None
+        self.identity = identity
         self._session = ProgramSession(identity, init, self)
         self._loop = new_event_loop()
         self._loop.set_exception_handler(_log_unless_harmless)

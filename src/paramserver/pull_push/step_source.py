@@ -250,7 +250,16 @@ class StepSource:
         if progress.state in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED):
             self._finish(progress)
         elif self._session.is_waiting:
-            self._calls.log_wait(f"{self._label}: waiting for {progress.reason}", began)
+            self._calls.log_wait(f"{self._label}: waiting for {self._awaited(progress.reason)}", began)
+
+    def _awaited(self, reason: str) -> str:
+        """Return what this worker waits for, given what the job waits for; see `ranks.name_workers`."""
+        identity = self._session.identity
+        own_name = f"rank {identity.accepts[0]}" if identity.accepts else f"worker {identity.name}"
+        if f"{own_name} (" not in reason:
+            return reason
+        # The job waits for this worker, which is not computing. So its θ or its push is still on the way.
+        return f"{'the server' if len(self._calls.addresses) == 1 else 'one of the servers'} or the network"
 
     def _finish(self, end: pb.PollProgramResponse) -> None:
         # The result is read now, because the next job may replace it once this worker has left.
