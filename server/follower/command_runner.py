@@ -296,7 +296,7 @@ class CommandRunner:
                 if self.wal is not None:
                     self.wal.pause()
             case ev.End(_, reason):
-                log.info("job %s is over: %s", self.job_id, reason)
+                log.info("job %s is no longer running: %s", self.job_id, reason)
             case pb.Save():
                 self._begin_snapshot(effect.common if effect.HasField("common") else None)
             case _ if store is None:

@@ -123,7 +123,7 @@ class EarlierJobs:
             lost = ", and the server no longer has its parameters" if record.steps or end.status == "done" else ""
             if lost and self._directory is None:
                 lost += ", because it runs without --state"
-            raise error_class(f"job {record.name} {end}{lost}")
+            raise error_class(f"the job {end}{lost}")
         return _saved_result(*saved, self._followers, record.key, end)
 
 

@@ -18,6 +18,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import NotAllowed, RequestError, StateError
 from paramserver.wire.job.names import check_job_name, default_name, is_same_user, unique_name
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import name_of_end
 from paramserver.wire.limits import MAX_COUNT, MAX_FINISHED, MAX_JOB_LIST_CHARS, MAX_NAME_CHARS
 from paramserver.wire.logs import event
 from paramserver.wire.security.named_keys import ROOT
@@ -52,7 +53,8 @@ def log_event(name: str, record: JobRecord, action: str, caller: Caller | None =
 
 def log_end(record: JobRecord, end: JobOutcome) -> None:
     """Write the line that says how a job has ended."""
-    log_event("job_ended", record, f"is {end.status}: {end.reason}", state=end.status, reason=end.reason)
+    action = f"is {name_of_end(end.status, end.cause)}: {end.reason}"
+    log_event("job_ended", record, action, state=end.status, reason=end.reason)
 
 
 class JobList:
@@ -111,9 +113,10 @@ class JobList:
         is_allowed = key.computes_for if computes else key.controls
         if record is None or is_allowed(record.key):
             return record
+        job = f"job {record.name}" if key.may_list_jobs else "the job"
         raise NotAllowed(
-            f"job {record.name} belongs to the key {record.key}, and yours is {key.name} with the role {key.role}: ask "
-            "its owner or an admin"
+            f"{job} belongs to the key {record.key}, and yours is {key.name} with the role {key.role}: ask its owner "
+            "or an admin"
         )
 
     def check_write_access(self, job_id: str, key: KeyIdentity) -> JobRecord | None:
@@ -257,7 +260,7 @@ class JobList:
         record = _with_fields(self._records[controller.job_id], ended_at=time.time())
         engine = controller.engine
         self._put(record)
-        log_end(record, JobOutcome(engine.phase, engine.reason))
+        log_end(record, JobOutcome(engine.phase, engine.reason, cause=engine.cause))
 
     def note_failure(self, controller: RunningJob) -> None:
         """Save that the current job has failed, so that a restarted server does not run it again."""

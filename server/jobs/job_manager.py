@@ -265,6 +265,8 @@ class JobManager(WorkerHost):
     async def find(self, job_id: str) -> AnyJob:
         """Return a job as `current_job` does, or an earlier one with its last parameters.
 
+        The errors about a listed job contain no names of jobs, because keys that may not list jobs get them too.
+
         Raises:
             JobFailed: if the server does not have that job, or no longer has its parameters.
             NotReady: if no job was submitted, or the job is waiting.
@@ -287,11 +289,13 @@ class JobManager(WorkerHost):
         if not job_id or (controller is not None and controller.job_id == job_id):
             return controller
         if record is not None and record.waiting:
-            raise NotReady(f"job {record.name} is waiting for its turn: {self.queue.why_waiting(job_id)}")
+            raise NotReady(f"the job is waiting for its turn; {self.queue.describe_place(job_id)}")
         if record is not None and record.end is not None:
-            raise JobFailed(f"job {record.name} {record.end}")
+            raise JobFailed(f"the job {record.end}")
+        if record is not None:
+            raise JobLost(f"the server does not know job {job_id} any more: it was lost in a restart")
         # Cap the number and length of the names, because fuzzy matching takes cubic time at worst.
-        names = [each.name for each in self.job_list.records if each is not record and len(each.name) <= 32]
+        names = [each.name for each in self.job_list.records if len(each.name) <= 32]
         if hint := did_you_mean(job_id[:40], names[-100:]):
             raise JobLost(f"the server does not know job {job_id}{hint} `paramserver jobs` lists all jobs")
         raise JobLost(

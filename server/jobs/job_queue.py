@@ -415,10 +415,14 @@ class JobQueue:
 
     def why_waiting(self, job_id: str) -> str:
         """Describe what a waiting job waits for."""
-        ahead = [record.job_id for record in self._job_list.waiting].index(job_id)
-        place = {0: "it is next", 1: "1 other job waits before it"}.get(ahead, f"{ahead} other jobs wait before it")
+        place = self.describe_place(job_id)
         cause = self._describe_next() if self._is_running else self.obstacle
         return f"{cause}; {place}" if cause else place
+
+    def describe_place(self, job_id: str) -> str:
+        """Describe the place of a waiting job in the queue, without naming other jobs."""
+        ahead = [record.job_id for record in self._job_list.waiting].index(job_id)
+        return {0: "it is next", 1: "1 other job waits before it"}.get(ahead, f"{ahead} other jobs wait before it")
 
     def _describe_next(self) -> str:
         """Describe the running job, or else the one that is about to start."""

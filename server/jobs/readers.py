@@ -72,7 +72,7 @@ class Readers:
                 if not self._pulls:
                     # Stop waiting for watchers, or a viewer could block the queue by watching the job repeatedly.
                     return
-                raise Busy(f"job {job_id} is over, but a client still reads its result")
+                raise Busy(f"job {job_id} is no longer running, but a client still reads its result")
             self._stream_ended.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(min(until, began + MAX_WAIT_S)):

@@ -116,11 +116,14 @@ class FileService(rpc.FileServiceServicer):
         async with AbortOnError(context):
             job_id = self._jobs.job_list.id_of(request.job_id)
             is_running = self._is_running(job_id)
-            if (record := self._jobs.job_list.check_access(job_id, identity_of(context), computes=is_running)) is None:
-                raise NotReady(f"the server does not know job {job_id}: `paramserver jobs` lists all jobs")
+            key = identity_of(context)
+            if (record := self._jobs.job_list.check_access(job_id, key, computes=is_running)) is None:
+                advice = ": `paramserver jobs` lists all jobs" if key.may_list_jobs else ""
+                raise NotReady(f"the server does not know job {job_id}{advice}")
+            job = f"job {record.name}" if key.may_list_jobs else "the job"
             if request.returned and not self._jobs.quotas.retention_by_job.get(job_id, True):
                 raise RequestError(
-                    f"the server has deleted the files of job {record.name} to make room for newer results: submit the "
+                    f"the server has deleted the files of {job} to make room for newer results: submit the "
                     "job again, or ask for a higher `serve --quota` or `--keep-jobs`"
                 )
             try:
@@ -131,7 +134,7 @@ class FileService(rpc.FileServiceServicer):
                     while piece := await asyncio.to_thread(file.read, 1 << 20):
                         yield pb.ReadFilesResponse(key=record.key, payload=piece)
             except OSError as error:
-                raise StateError(f"the server cannot read the files of job {record.name}: {error.strerror}") from None
+                raise StateError(f"the server cannot read the files of {job}: {error.strerror}") from None
 
     async def MarkFetched(self, request: pb.MarkFetchedRequest, context: Context) -> pb.MarkFetchedResponse:
         """Record that the owner has the files that a job has returned."""

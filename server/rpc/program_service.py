@@ -32,15 +32,16 @@ class ProgramService(rpc.ProgramServiceServicer):
     async def PollProgram(self, request: pb.PollProgramRequest, context: Context) -> pb.PollProgramResponse:
         """Say what a job waits for, or how it has ended."""
         async with AbortOnError(context):
-            record = self._programs.record_of(request.job_id, identity_of(context))
-            state, reason, clocks = await run_to_completion(self._programs.progress(record.job_id))
+            key = identity_of(context)
+            record = self._programs.record_of(request.job_id, key)
+            state, reason, clocks = await run_to_completion(self._programs.progress(record.job_id, key))
         return pb.PollProgramResponse(state=to_enum(pb.JobState, state), reason=reason, clock=clocks)
 
     async def StopProgram(self, request: pb.StopProgramRequest, context: Context) -> pb.StopProgramResponse:
         """Stop a job."""
         async with AbortOnError(context):
             requester = Caller(request.user, identity_of(context), caller_address(context))
-            record = self._programs.record_of(request.job_id, requester.key)
+            job_id = self._programs.record_of(request.job_id, requester.key).job_id
             leaving_rank = request.leaving_rank if request.HasField("leaving_rank") else None
-            has_ended = await run_to_completion(self._programs.stop(record, request.reason, requester, leaving_rank))
+            has_ended = await run_to_completion(self._programs.stop(job_id, request.reason, requester, leaving_rank))
         return pb.StopProgramResponse(has_ended=has_ended)

@@ -20,11 +20,11 @@ from paramserver.server.jobs.job_list import with_progress
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.results import AnyJob, SavedResult, statistics_of
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.job_records import JobRecord
+from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import MAX_STEPS, Job
-from paramserver.wire.job.states import to_enum
+from paramserver.wire.job.states import PAUSED, to_enum
 
 
 class SharedStatus:
@@ -61,31 +61,19 @@ def add_data(status: pb.StatusResponse, job: AnyJob) -> None:
 def describe(jobs: JobManager, controller: AnyJob | None = None, with_data: bool = True) -> pb.StatusResponse:
     """Return the status of the server, its workers and the job of `controller`, by default the current job."""
     controller = controller or jobs.controller
-    memory_bytes, free_memory_bytes = jobs.memory()
     if controller is None:
         workers = [_idle_worker(session) for session in jobs.sessions.values()]
-        return pb.StatusResponse(
+        reply = pb.StatusResponse(
             state=pb.JOB_STATE_IDLE,
             reason=jobs.wait_reason or ("no job is running" if jobs.job_list.records else "no job was submitted"),
             workers=workers,
-            partitions=jobs.partitions(),
-            refusals=jobs.refusals.values(),
-            fallbacks=jobs.fallbacks(),
-            waiting_jobs=len(jobs.job_list.waiting),
-            memory_bytes=memory_bytes,
-            free_memory_bytes=free_memory_bytes,
         )
-    reply = describe_job(controller, with_data)
-    reply.memory_bytes = memory_bytes
-    reply.free_memory_bytes = free_memory_bytes
+        return _with_server(reply, jobs)
+    reply = _with_server(describe_job(controller, with_data), jobs)
     reply.reason = reply.reason or jobs.wait_reason
-    reply.waiting_jobs = len(jobs.job_list.waiting)
     if (record := jobs.job_list.get(controller.job_id)) is not None:
         reply.name = record.name
         reply.key = record.key
-    reply.partitions.extend(jobs.partitions())
-    reply.refusals.extend(jobs.refusals.values())
-    reply.fallbacks.extend(jobs.fallbacks())
     if jobs.controller is not None and controller is jobs.controller:
         reply.waiting_for.extend(jobs.controller.waits(time.monotonic()))
         reply.lacks_state = jobs.lacks_state
@@ -104,15 +92,25 @@ def describe_waiting(jobs: JobManager, job_id: str) -> pb.StatusResponse:
     """Return the status of a job that waits for its turn."""
     record = jobs.job_list.get(job_id)
     assert record is not None
-    return pb.StatusResponse(
+    reply = pb.StatusResponse(
         job_id=job_id,
         name=record.name,
         key=record.key,
         submitted_by=record.submitted_by,
         state=pb.JOB_STATE_WAITING,
         reason=jobs.queue.why_waiting(job_id),
-        waiting_jobs=len(jobs.job_list.waiting),
     )
+    return _with_server(reply, jobs)
+
+
+def _with_server(status: pb.StatusResponse, jobs: JobManager) -> pb.StatusResponse:
+    """Fill in the fields that describe the server, which do not depend on the job that was asked for."""
+    status.memory_bytes, status.free_memory_bytes = jobs.memory()
+    status.waiting_jobs = len(jobs.job_list.waiting)
+    status.partitions.extend(jobs.partitions())
+    status.refusals.extend(jobs.refusals.values())
+    status.fallbacks.extend(jobs.fallbacks())
+    return status
 
 
 def list_jobs(jobs: JobManager) -> pb.ListJobsResponse:
@@ -127,12 +125,17 @@ def summarise(jobs: JobManager, record: JobRecord) -> pb.JobSummary:
     if record.waiting:
         state = "waiting"
         reason = jobs.queue.obstacle
+        cause = ""
     elif (controller := jobs.controller) is not None and record.job_id == controller.job_id:
         record = with_progress(record, controller)
         state = controller.phase
         reason = controller.engine.reason or jobs.wait_reason
+        cause = controller.engine.cause if controller.engine.ended else ""
     else:
-        state, reason, *_ = record.end or ("failed", "the server has no snapshot of it")
+        state, reason, _, cause = record.end or JobOutcome("failed", "the server has no snapshot of it")
+    if cause == "abandoned":
+        # A summary has no cause, so only its reason can tell a paused job from a stopped one.
+        reason = f"{PAUSED}: {reason}"
     fields = {name: value for name, value in record if name not in ("waiting", "failure", "end", "job_json")}
     return pb.JobSummary(state=to_enum(pb.JobState, state), reason=reason, **fields)
 

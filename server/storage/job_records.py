@@ -22,6 +22,7 @@ from paramserver.snapshots.transfer import FileReceiver
 from paramserver.system.file_writer import ScratchFile
 from paramserver.system.mapped_files import Content, content_of
 from paramserver.wire.errors import Busy, StateError
+from paramserver.wire.job.states import name_of_end
 
 RECORDS_FILE = "jobs.json"
 
@@ -38,7 +39,8 @@ class JobOutcome(NamedTuple):
     cause: str = ""
 
     def __str__(self) -> str:
-        return f"is over ({self.status}: {self.reason})"
+        ending = "has failed" if self.status == "failed" else f"is {name_of_end(self.status, self.cause)}"
+        return f"{ending} ({self.reason})"
 
 
 class JobRecord(BaseModel, frozen=True):

@@ -147,6 +147,9 @@ def test_an_abandoned_job_makes_room_and_continues_later(cluster: Cluster) -> No
     cluster.popen("-c", IMPATIENT_SERVER, "--listen", address, "--state", "state")
     interrupt(address, "abandoned")
     assert count(address, "next")[1] == 5
+    assert ") is paused: it had no worker" in cluster.logs()
+    with ps.Client(address) as client:
+        assert client.jobs()[0].reason.startswith("paused: it had no worker")
     assert count(address, "abandoned", finished_ok=True) == ([2, 3, 4], 5)
 
 

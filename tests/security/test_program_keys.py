@@ -15,6 +15,7 @@ import paramserver as ps
 from paramserver.client.script import job_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import pull_push_pb2 as api
+from paramserver.v1.paramserver_pb2_grpc import ProgramServiceStub
 from paramserver.v1.pull_push_pb2_grpc import ParameterServiceStub
 from paramserver.wire import limits
 from paramserver.wire.transport.features import FEATURES, PROTOCOL
@@ -199,3 +200,36 @@ def test_a_program_beyond_the_limits_of_its_key_fails_alone(cluster: Cluster) ->
         ps.connect(admin.address, "stream", init={"w": large}, rank=0, **SETTINGS).close()
     create(alice)
     assert train(admin.address) == 1 - 2
+
+
+def test_a_worker_key_is_told_no_job_name_and_no_command_that_it_may_not_run(cluster: Cluster, admin: Control) -> None:
+    worker = connect(cluster, admin, add(admin, "lent", "worker"))
+
+    def ask(control: Control, method: str, request: Any) -> str:
+        return call(control.channel, METHODS.get(method, method), request.SerializeToString())[1]
+
+    create(admin, "secret-ended")
+    ended = admin.status().job_id
+    admin.stub.Stop(pb.StopRequest())
+    create(admin, "secret-running")
+    with ps.connect(admin.address, "secret-running", rank=0):
+        stubs: list[Any] = [ProgramServiceStub(each.channel) for each in (admin, worker)]  # type: ignore[no-untyped-call]
+        job_json = admin.status().job_json
+        waiting = stubs[0].OpenProgram(pb.OpenProgramRequest(name="secret-waiting", job_json=job_json)).job_id
+        for_admin, for_worker = (stub.PollProgram(pb.PollProgramRequest(job_id=waiting)).reason for stub in stubs)
+        assert for_admin.endswith("paramserver stop secret-running")
+        assert "did you mean 'secret-ended'" in ask(admin, "Pull", api.PullRequest(name="secret-e"))
+        read_files = "/paramserver.v1.FileService/ReadFiles"
+        answers = [
+            (for_worker, "another job, because"),
+            (ask(worker, "Pull", api.PullRequest(name="secre-ended")), "has no job"),
+            (ask(worker, "Pull", api.PullRequest(name=waiting)), "waiting for its turn"),
+            (ask(worker, "ReadProgram", pb.ReadProgramRequest(job_id=waiting)), "waiting for its turn"),
+            (ask(worker, "OpenProgram", pb.OpenProgramRequest(name=ended)), "has already ended"),
+            (ask(worker, read_files, pb.ReadFilesRequest(job_id=ended)), "belongs to the key"),
+            (ask(worker, read_files, pb.ReadFilesRequest(job_id="other")), "does not know"),
+        ]
+    for answer, expected in answers:
+        assert expected in answer
+        assert "secret" not in answer
+        assert "paramserver " not in answer

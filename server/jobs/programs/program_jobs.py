@@ -75,10 +75,10 @@ class ProgramJobs:
                 if changed := [key.name for key in KEYS if job.value_of(key) != saved.value_of(key)]:
                     log_event("job_changed", record, f"was continued with other values of {', '.join(changed)}", caller)
                 # A job that has converged stays as it is.
-                self._check_not_ended(record, job, finished_ok and _length(job) == _length(saved))
+                self._check_not_ended(record, job, caller.key, finished_ok and _length(job) == _length(saved))
                 return record.job_id, job
             await self._resume_if_abandoned(record.job_id)
-            self._check_not_ended(record, saved, finished_ok)
+            self._check_not_ended(record, saved, caller.key, finished_ok)
             return record.job_id, saved
 
     def _exists(self, name: str) -> bool:
@@ -152,25 +152,27 @@ class ProgramJobs:
         if await self._jobs.queue.resume(record.job_id, job, caller):
             return
         if record.steps or not self._jobs.keeps_results:
-            raise RequestError(f"job {record.name} cannot continue: the server no longer has its θ. {_NEW_NAME_ADVICE}")
+            raise RequestError(f"the job cannot continue: the server no longer has its θ. {_NEW_NAME_ADVICE}")
         # The job never had parameters, so nothing is lost if it starts from the beginning.
         await self._jobs.queue.submit(record.job_id, job, caller)
 
-    def _check_not_ended(self, record: JobRecord, job: Job, finished_ok: bool) -> None:
+    def _check_not_ended(self, record: JobRecord, job: Job, key: KeyIdentity, finished_ok: bool) -> None:
         end = self._end_of(record.job_id)
         name = shlex.quote(record.name)
         if end is None or (finished_ok and end.status != "failed"):
             return
         limit = "max_seconds" if end.cause == "time" else _unit(job)
         to_continue = f"increase {limit}" if end.status == "done" else f"run `paramserver resume {name}` first"
+        advice = f"{_NEW_NAME_ADVICE}. To continue this one, {to_continue}"
+        if not key.controls(record.key):
+            advice = "Only its owner or an admin can continue it"
         to_accept = "" if end.status == "failed" else ". To get its result without training, pass finished_ok=True"
-        raise RequestError(
-            f"job {record.name} has already ended ({end.status}: {end.reason}). {_NEW_NAME_ADVICE}. "
-            f"To continue this one, {to_continue}{to_accept}"
-        )
+        raise RequestError(f"job {record.name} has already ended ({end.status}: {end.reason}). {advice}{to_accept}")
 
     def record_of(self, job: str, key: KeyIdentity) -> JobRecord:
         """Return the record of a program's job, by its name or its id.
+
+        For a key that may not list jobs, the record has `job` as its name, so that no message reveals the real one.
 
         Raises:
             JobLost: if the server does not have the job.
@@ -179,20 +181,22 @@ class ProgramJobs:
         job_list = self._jobs.job_list
         record = job_list.check_access(job_list.id_of(job), key, computes=True)
         if record is None:
-            names = [each.name for each in job_list.records if len(each.name) <= 32]
+            names = [each.name for each in job_list.records if key.may_list_jobs and len(each.name) <= 32]
             hint = did_you_mean(job[:40], names[-100:]) or "."
+            advice = ". `paramserver jobs` lists all jobs" if key.may_list_jobs else ""
             raise JobLost(
                 f"the server has no job {job!r}{hint} Either nobody has created it, or the server was restarted "
-                "without its state directory (--state). `paramserver jobs` lists all jobs"
+                f"without its state directory (--state){advice}"
             )
+        if not key.may_list_jobs:
+            record = record.model_copy(update={"name": job})
         running = self._running_job(record.job_id)
         # The record alone cannot tell a program from a script with that name.
         if record.model != PROGRAM or (running is not None and running.job.program is None):
-            error = NotAllowed if key.role == "worker" else RequestError
-            raise error(
-                f"job {record.name} trains {record.model}, and does not use pull and push. Choose another name, or "
-                "get its result with `paramserver export`"
-            )
+            problem = f"job {record.name} trains {record.model}, and does not use pull and push"
+            if key.role == "worker":
+                raise NotAllowed(problem)
+            raise RequestError(f"{problem}. Choose another name, or get its result with `paramserver export`")
         return record
 
     async def _settings_of(self, record: JobRecord) -> Job:
@@ -223,7 +227,7 @@ class ProgramJobs:
         end = self._end_of(job_id)
         return end is not None and end.cause == "abandoned"
 
-    async def progress(self, job_id: str) -> ProgramProgress:
+    async def progress(self, job_id: str, key: KeyIdentity) -> ProgramProgress:
         """Return the state of a job for one of its workers. If the job was abandoned, it returns to the queue.
 
         Raises:
@@ -242,35 +246,40 @@ class ProgramJobs:
         if (controller := self.running(job_id)) is not None:
             return ProgramProgress(controller.phase, _describe_wait(controller), tuple(controller.engine.clocks))
         if (end := self._end_of(job_id)) is None:
-            return ProgramProgress("waiting", self._describe_running_job())
+            return ProgramProgress("waiting", self._describe_running_job(key))
         clocks: tuple[int, ...] = ()
         with suppress(JobFailed):
             clocks = applied_steps(await jobs.find(job_id))
         return ProgramProgress(end.status, end.reason, clocks)
 
-    def _describe_running_job(self) -> str:
+    def _describe_running_job(self, key: KeyIdentity) -> str:
         controller = self._running_job(self._jobs.job_list.current_id)
         record = self._jobs.job_list.get(self._jobs.job_list.current_id)
         if controller is None or record is None:
             return f"its turn: {self._jobs.queue.obstacle or 'the previous job is ending'}"
-        text = f"job {record.name}, because the server runs one job at a time."
+        other = f"job {record.name}" if key.may_list_jobs else "another job"
+        text = f"{other}, because the server runs one job at a time."
         if controller.job.program is not None and not self._jobs.programs.has_streams(record.job_id):
             text += (
                 f" That job is paused after {self._jobs.programs.abandon_timeout_s(controller):g} s without a worker."
             )
-        return f"{text} To end it now: paramserver stop {shlex.quote(record.name)}"
+        if key.controls(record.key):
+            text += f" To end it now: paramserver stop {shlex.quote(record.name)}"
+        return text
 
-    async def stop(self, record: JobRecord, reason: str, caller: Caller, leaving_rank: int | None) -> bool:
+    async def stop(self, job_id: str, reason: str, caller: Caller, leaving_rank: int | None) -> bool:
         """Stop a job for one of its workers, and return whether it has ended; see `StopProgramRequest`.
 
         Raises:
             Unreachable: while a follower is missing.
         """
         self._jobs.followers.check()
-        controller = self.running(record.job_id)
+        controller = self.running(job_id)
         if controller is not None and (leaving_rank is None or self._jobs.programs.depart(controller, leaving_rank)):
+            record = self._jobs.job_list.get(job_id)
+            assert record is not None
             await self._jobs.queue.stop_running(controller, record, reason, caller)
-        return self._end_of(record.job_id) is not None
+        return self._end_of(job_id) is not None
 
 
 def _keeping_snapshots(saved: Job, job: Job) -> Job:

@@ -68,7 +68,7 @@ class ParameterService(ParameterServiceServicer):
                 return await self._read(job_id, request.as_bytes)
             while True:
                 if (controller := self._programs.running(job_id)) is None:
-                    response = await self._result(job_id, request)
+                    response = await self._result(job_id, request, context)
                 else:
                     response = self._next_step(controller, request, context)
                 if response is not None:
@@ -108,9 +108,9 @@ class ParameterService(ParameterServiceServicer):
         self._jobs.totals.bytes_sent += store.theta.nbytes
         return response
 
-    async def _result(self, job_id: str, request: api.PullRequest) -> api.PullResponse | None:
+    async def _result(self, job_id: str, request: api.PullRequest, context: Context) -> api.PullResponse | None:
         """Return the result of a job that is not running; None if it is in the queue, or not saved yet."""
-        progress = await run_to_completion(self._programs.progress(job_id))
+        progress = await run_to_completion(self._programs.progress(job_id, identity_of(context)))
         if progress.state == "failed":
             raise JobFailed(progress.reason)
         if progress.state not in ("done", "stopped"):

@@ -83,9 +83,7 @@ def test_a_missing_result_is_an_error_and_does_not_restart_training(tmp_path: Pa
             for file in tmp_path.glob(f"*/{FINISHED_FOLDER}/*"):
                 file.unlink()
             for call in (jobs.find("first"), jobs.queue.submit("first", job(durability=durability))):
-                with pytest.raises(
-                    JobFailed, match=r"linear_regression is over \(done: .*\), and the server no longer has its"
-                ):
+                with pytest.raises(JobFailed, match=r"the job is done \(.*\), and the server no longer has its"):
                     await call
             assert jobs.controller is not None
             assert jobs.controller.job_id == "last"

@@ -190,7 +190,7 @@ def test_a_waiting_job_whose_file_is_damaged_fails_and_the_next_one_starts(tmp_p
             await jobs.queue.submit("c", job())
             await jobs.queue.stop("")
             await until(lambda: states(jobs)["c"] == "done")
-            with pytest.raises(JobFailed, match=f"failed: the job could not start: {file} is damaged"):
+            with pytest.raises(JobFailed, match=rf"has failed \(the job could not start: {file} is damaged"):
                 await jobs.find("b")
 
     asyncio.run(scenario())

@@ -115,6 +115,6 @@ def test_the_next_job_waits_for_the_client_of_a_short_job_to_connect() -> None:
 
 
 def test_parameters_stay_available_during_a_slow_read() -> None:
-    with pytest.raises(Busy, match="job j is over, but a client still reads"):
+    with pytest.raises(Busy, match="job j is no longer running, but a client still reads"):
         waited_s(read_slowly)
     assert MAX_WAIT_S < 10.0, "a client waits that long for an answer"

@@ -32,6 +32,8 @@ from paramserver.worker.compute import GradientComputation
 from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.session import WorkerSession
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.servers import Servers, partitioned
 from tests.support.server.several_servers import LocalStream
 from tests.support.server.single_process import DEADLINE_S
 from tests.support.storage.disk_faults import Disk
@@ -315,3 +317,15 @@ def test_a_job_that_fails_while_the_disk_is_full_keeps_its_parameters(
         assert found.parameters is not None
 
     run(scenario())
+
+
+def test_the_status_of_a_waiting_job_describes_the_server_too(cluster: Cluster) -> None:
+    control = Servers(cluster, 2).coordinator
+    for job_id in ("running", "waiting"):
+        control.submit(
+            partitioned({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}}, 2), job_id
+        )
+    status = control.stub.Status(pb.StatusRequest(job_id="waiting"))
+    assert status.state == pb.JOB_STATE_WAITING
+    assert min(status.memory_bytes, status.free_memory_bytes) > 0
+    assert len(status.partitions) == 2

@@ -133,7 +133,7 @@ def test_a_client_whose_job_was_replaced_gets_its_result_and_controls_no_other_j
         again, version_again = first.pull()
         assert (theta_sha256(again), version_again) == (theta_sha256(theta), version)
         for call in (first.stop, first.checkpoint):
-            with pytest.raises(JobFailed, match=r"job linear_regression is over \(done: "):
+            with pytest.raises(JobFailed, match=r"the job is done \("):
                 call()
         # A client that names no job gets the current one.
         assert stranger.status().job_id == theirs

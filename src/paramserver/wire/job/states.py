@@ -18,6 +18,9 @@ FailureKind = Literal["", "job", "data", "model", "not_finite"]
 WorkerState = Literal["ready", "silent", "stuck", "slow", "failed", "left", "died"]
 WorkerActivity = Literal["", "computes", "waits", "finished"]
 
+#: What messages call a job that was stopped with the cause `abandoned`. It continues when a worker returns.
+PAUSED = "paused"
+
 
 class Ending(NamedTuple):
     """Why training ends: a machine-readable cause and a human-readable reason."""
@@ -40,3 +43,8 @@ def enum_name(enum: Any, value: int) -> Any:
 
 def _prefix(enum: EnumDescriptor) -> str:
     return str(enum.values_by_number[0].name.removesuffix("UNSPECIFIED"))
+
+
+def name_of_end(state: str, cause: str) -> str:
+    """Return the word that messages use for a job that has ended: "done", "failed", "stopped" or "paused"."""
+    return PAUSED if cause == "abandoned" else state

@@ -13,6 +13,11 @@ class KeyIdentity(NamedTuple):
     name: str
     role: Role
 
+    @property
+    def may_list_jobs(self) -> bool:
+        """Whether messages may tell this key the names of jobs. A name is enough to read a program's result."""
+        return self.role != "worker"
+
     def controls(self, owner: str) -> bool:
         """Return whether this key may change the jobs of the key `owner`, and read their results."""
         return self.role == "admin" or (self.role == "member" and self.name == owner)
