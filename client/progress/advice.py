@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from paramserver.client.progress.view import View
+from paramserver.client.progress.words import format_count
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.address import address_for_clients
 
@@ -80,8 +81,8 @@ def idle_processes(processes: int, shards: int) -> str:
     if processes <= shards:
         return ""
     return (
-        f"idle: {processes - shards} of {processes} processes, because a batch has only {shards} parts; "
-        f"call join(…, shards={processes}) to use all of them"
+        f"idle: {processes - shards} of {processes} processes, because a batch has only "
+        f"{format_count(shards, 'part')}; call join(…, shards={processes}) to use all of them"
     )
 
 

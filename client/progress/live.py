@@ -16,7 +16,8 @@ from paramserver.client.connection.updates import Update
 from paramserver.client.progress.advice import idle_workers, missing_workers
 from paramserver.client.progress.bar import PassBar
 from paramserver.client.progress.view import MIN_SHOWN_DURATION_S, Row, View
-from paramserver.client.progress.words import format_seconds, owner_text, ranges, size, time_span
+from paramserver.client.progress.words import format_count, format_seconds, owner_text, ranges, size, time_span
+from paramserver.wire.job.states import name_of_end
 
 #: Number of workers that are shown on any terminal, however small.
 _MIN_WORKERS = 4
@@ -125,10 +126,10 @@ def _headline(view: View) -> Text:
     text = Text(no_wrap=True, overflow="ellipsis")
     if status.job_id:
         text.append(view.model, style="bold")
-        parts = "ranks" if view.is_program else "shards"
+        parts = format_count(view.shards, "rank" if view.has_ranks else "worker" if view.is_program else "shard")
         mode = f"weighted {view.mode}" if view.setting("train", "weighted", False) else view.mode
-        text.append(f" · {mode} · {view.shards} {parts} · job {status.name or status.job_id} · ")
-    text.append(status.state, style=_COLOURS.get(status.state, "cyan"))
+        text.append(f" · {mode} · {parts} · job {status.name or status.job_id} · ")
+    text.append(name_of_end(status.state, status.cause), style=_COLOURS.get(status.state, "cyan"))
     if status.reason and status.state not in FINAL_STATES:
         text.append(f": {status.reason}")
     return text

@@ -10,6 +10,7 @@ from typing import TypeAlias
 from paramserver.client.connection.updates import Update
 from paramserver.client.progress.advice import idle_workers, missing_workers
 from paramserver.client.progress.view import View
+from paramserver.client.progress.words import format_count
 
 #: Called with every update of a job; returns True to stop it.
 Progress: TypeAlias = Callable[[Update], object]
@@ -74,7 +75,7 @@ def phrases(view: View) -> list[str]:
         return [view.status.reason]
     parts = [f"step {view.steps}", *view.numbers]
     if view.rows:
-        parts.append(f"{len(view.names('ready'))} workers")
+        parts.append(format_count(len(view.names("ready")), "worker"))
     if slow := view.names("slow"):
         parts.append(f"{len(slow)} more left out as too slow")
     if scores := view.validation:

@@ -135,6 +135,11 @@ class View:
         return self._job.get("program") is not None
 
     @property
+    def has_ranks(self) -> bool:
+        """Whether the job is a program whose workers each have a rank, and their own data."""
+        return self.is_program and bool(self.setting("program", "has_ranks"))
+
+    @property
     def mode(self) -> str:
         """The mode of the job; empty without a job."""
         return str(self.setting("train", "mode", TrainSection().mode)) if self._job else ""
@@ -216,7 +221,7 @@ class View:
         counts = self.status.staleness
         if any(counts.values()) and not self.is_script:
             mean = sum(age * count for age, count in counts.items()) / sum(counts.values())
-            parts.append(f"staleness {mean:.2g}, most {max(counts)}" if mean else "staleness 0")
+            parts.append(f"staleness {mean:.2g} (max {max(counts)})" if mean else "staleness 0")
         return parts
 
     @property

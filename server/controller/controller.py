@@ -501,7 +501,8 @@ class Controller:
     @property
     def bottleneck(self) -> str:
         """A sentence on what limits the speed; empty if that is not known yet."""
-        return bottleneck({name: worker.recent for name, worker in self.engine.workers.items() if worker.shards})
+        recent = {name: worker.recent for name, worker in self.engine.workers.items() if worker.shards}
+        return bottleneck(self.job, recent)
 
     def begin(self, totals: Totals) -> None:
         """Start adding to the server's totals, and check the result if the job was restored as done."""

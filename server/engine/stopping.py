@@ -69,9 +69,13 @@ class StopRule:
 def all_complete(job: Job, total_steps: int) -> Ending:
     """Return the ending of a job after its last step. A line search should have stopped by itself before then."""
     if job.train.updates is not None:
-        return Ending("steps", f"all {job.train.updates} updates are complete")
+        return Ending("steps", _complete(job.train.updates, "update"))
     more = ", but the search for the minimum needs more" if job.optimizer.uses_line_search else ""
-    return Ending("steps", f"all {total_steps} steps are complete{more}")
+    return Ending("steps", _complete(total_steps, "step") + more)
+
+
+def _complete(count: int, noun: str) -> str:
+    return f"the only {noun} is complete" if count == 1 else f"all {count} {noun}s are complete"
 
 
 def out_of_time(limit_s: float) -> Ending:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from paramserver.server.engine.events import Timing
+from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Seconds
 
 #: Per-turn decay factor of `WorkerState.recent`.
@@ -37,7 +38,7 @@ def split_turn(waited_s: float, assigned_at: float, timing: Timing | None, now: 
     return Seconds(computing, transfer - receiving, receiving, waited_s)
 
 
-def bottleneck(recent: Mapping[str, Seconds]) -> str:
+def bottleneck(job: Job, recent: Mapping[str, Seconds]) -> str:
     """Describe the bottleneck of a job in a sentence, given its workers' times; empty if there are none yet."""
     shares = {name: times.waiting / times.total for name, times in recent.items() if times.total > 0}
     if not shares:
@@ -55,8 +56,10 @@ def bottleneck(recent: Mapping[str, Seconds]) -> str:
             return f"the link of worker {name}: it sends and receives for {transfer:.0%} of the time, and {wait}"
         return f"worker {name}: it computes for {computing:.0%} of the time, and {wait}"
     if transfer > computing:
-        return (
-            f"transfer: workers send and receive for up to {transfer:.0%} of the time. Larger batches, compression "
-            "or a server on every machine would help"
-        )
-    return f"computing: it takes {computing:.0%} of the slowest worker's time. More or faster workers would help"
+        remedy = "Larger batches, compression or a server on every machine"
+        if job.is_script or job.program is not None:
+            remedy = "Larger batches or a faster network"
+        return f"transfer: workers send and receive for up to {transfer:.0%} of the time. {remedy} would help"
+    # A program has a fixed number of workers, and so has a job with sites unless it gets more shards.
+    remedy = "Faster workers" if job.program is not None or job.data.sites else "More or faster workers"
+    return f"computing: it takes {computing:.0%} of the slowest worker's time. {remedy} would help"

@@ -89,7 +89,6 @@ class ScriptController:
         self.total_steps = 0
         #: The exit status of a script that has failed; 0 if it is unknown.
         self.exit_status = 0
-        self._name = record.name
         self._notify = notify
         self._totals = Totals()
 
@@ -487,7 +486,7 @@ class ScriptController:
             return f"the links: {waits}. {advice}Larger batches or more local_steps would help"
         if share > 1 / 3:
             return f"adding: {waits}. Larger batches would help"
-        return bottleneck(recent)
+        return bottleneck(self.job, recent)
 
     def waits(self, now: float) -> list[pb.Wait]:
         """Describe the shards that hold the job up. Outside its loops, the script waits for none."""

@@ -320,11 +320,16 @@ class StateDirectory:
             StateError: if it is not. One server cannot divide the job again, since that takes the state of all.
         """
         if self._newest is not None and (before := self._newest.job.server.servers) != partitions:
+            advice = "Start the servers as before"
+            if self._newest.job.program is None:
+                advice += (
+                    ". Or start them with empty directories and repeat the `train` command: it continues from the "
+                    "copy in its run directory"
+                )
+            servers = "a single server" if before == 1 else f"{before} servers"
             raise StateError(
-                f"state directory {self.path}: job {self._newest.job_id} was saved by {before} servers, "
-                f"but this server is one of {partitions}; nothing was deleted. Start the servers as before. Or start "
-                "them with empty directories and repeat the `train` command: it continues from the copy in its run "
-                "directory"
+                f"state directory {self.path}: job {self._newest.job_id} was saved by {servers}, "
+                f"but this server is one of {partitions}; nothing was deleted. {advice}"
             )
 
     def pop_newest(self) -> Snapshot | None:

@@ -17,6 +17,11 @@ from tests.support.dashboard.scenes import seen, status, worker
 NORMAL = "Training runs normally"
 FULL = "snapshot in state: No space left on device"
 
+RANKS = '{"program": {"has_ranks": true}}'
+NO_RANKS = '{"program": {"has_ranks": false}}'
+SITES = '{"data": {"sites": 4}}'
+SCRIPT = '{"script": {}}'
+
 #: Workers that wait for another worker.
 HELD_UP = [worker(name, 1, 0.1, 8.9) for name in "abc"]
 BUSY = [worker(name) for name in "abc"]
@@ -47,7 +52,11 @@ SCENES = {
     "no workers": (status(state=pb.JOB_STATE_STATISTICS), "No workers: the job cannot train"),
     "all have died": (status(left=died(1)), "No workers: the job cannot train"),
     "a shard without a worker": (status(*BUSY, **unheld(5)), "No worker takes shard 3"),
-    "a missing rank": (status(*BUSY, **unheld(5), job_json='{"program": {}}'), "Ranks without a worker: 3"),
+    "a missing rank": (status(*BUSY, **unheld(5), job_json=RANKS), "Rank 3 has no worker"),
+    "a program without ranks misses none": (status(*BUSY, **unheld(5), job_json=NO_RANKS), NORMAL),
+    "a stopped job": (status(state=pb.JOB_STATE_STOPPED), "The job was stopped"),
+    "a paused job": (status(state=pb.JOB_STATE_STOPPED, cause=pb.CAUSE_ABANDONED), "The job is paused"),
+    "a paused job in the list": (status(state=pb.JOB_STATE_STOPPED, reason="paused: no worker"), "The job is paused"),
     "a shard that moves": (status(*BUSY, **unheld(0.1)), NORMAL),
     "a recent death": (status(*BUSY, left=died(5)), "Worker d has died"),
     "an old death": (status(*BUSY, left=died(500)), NORMAL),
@@ -92,6 +101,24 @@ def test_a_slow_worker_is_shown_with_its_numbers_and_a_remedy() -> None:
     )
     assert "stop the worker" in found.remedy
     assert found.workers == ["d"]
+
+
+@pytest.mark.parametrize(
+    ("job", "advice"),
+    [
+        ("{}", {"take over", "wire.push", "submit"}),
+        (SITES, {"wire.push", "submit"}),
+        (RANKS, {"new job name"}),
+        (NO_RANKS, {"take over", "new job name"}),
+        (SCRIPT, {"take over", "start the script"}),
+    ],
+)
+def test_the_advice_fits_the_kind_of_job(job: str, advice: set[str]) -> None:
+    rising = pb.TimelineResponse(losses=[1.1**step for step in range(50)])
+    view = seen(status(*HELD_UP, worker("d"), worker("e", 1, 8, 0), job_json=job), timeline=rising)
+    remedies = " ".join(each.remedy for each in diagnose(view))
+    phrases = "take over", "wire.push", "submit", "new job name", "start the script"
+    assert {phrase for phrase in phrases if phrase in remedies} == advice
 
 
 def test_several_faults_are_all_named_and_the_worst_comes_first() -> None:

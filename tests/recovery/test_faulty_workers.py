@@ -246,11 +246,9 @@ def test_uneven_shards_and_more_workers_than_shards_give_identical_parameters(cl
     control.submit(tables)
     status = control.status()
     assert (status.state, list(status.workers)) == ("statistics", [])
-    wait = status.waiting_for[0]
-    assert (
-        f"waits for a worker to join; the job fails if that does not happen, in {3600 - wait.since_s:.1f} s"
-        in wait.reason
-    )
+    (wait,) = status.waiting_for
+    assert wait.reason == "the job waits for a worker to join"
+    assert wait.due_s == pytest.approx(3600 - wait.since_s)
     workers = cluster.workers(control, *(f"w{n}" for n in range(7)))
     control.when(lambda status: status.version >= 3)
     for worker in workers:

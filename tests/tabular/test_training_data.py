@@ -72,8 +72,8 @@ def test_theta_and_its_companion_files_predict_raw_rows_after_a_standardised_run
         ("logistic_regression", [1, 2], "60 rows, 2 features, 2 classes (1, 2), label 'y'", "test_accuracy"),
         ("logistic_regression", [4, 2], "60 rows, 2 features, 2 classes (2, 4), label 'y'", "test_accuracy"),
         ("mlp", [0, 1, 2], "60 rows, 2 features, 3 classes, label 'y'", "test_accuracy"),
-        ("mlp", np.arange(30) + 0.5, "60 rows, 2 features, values to predict, label 'y'", "test_r2"),
-        ("linear_regression", [1, 2, 3], "60 rows, 2 features, values to predict, label 'y'", "test_r2"),
+        ("mlp", np.arange(30) + 0.5, "60 rows, 2 features, numeric label 'y'", "test_r2"),
+        ("linear_regression", [1, 2, 3], "60 rows, 2 features, numeric label 'y'", "test_r2"),
     ],
 )
 def test_the_data_summary_describes_the_labels_correctly(

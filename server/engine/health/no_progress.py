@@ -24,7 +24,7 @@ def explain_waits(engine: TrainingView, now: float) -> list[Wait]:
     leases, sites = engine.leases, engine.sites
     work = waiting.name_of_work(engine.phase, engine.step, engine.is_finishing, engine.is_paused_for_scores)
     if engine.phase == "train" and engine.policy.quorum and not _waits_for_scores(engine):
-        work += f" ({len(engine.barrier.arrived)} gradients have arrived, {engine.policy.quorum} close the round)"
+        work += f" (the round has {len(engine.barrier.arrived)} of the {engine.policy.quorum} gradients that it needs)"
     shards = waiting.longest_waits(leases, sites, engine.late_shards())
     if engine.job.program is not None:
         waits = [ranks.explain_wait(engine.job, leases, shard, work, now) for shard in shards]
@@ -48,6 +48,8 @@ def why_give_up(engine: TrainingView, now: float) -> Broken | None:
     if holder is None:
         subject = "the job" if sites.chosen or sites.are_incomplete else f"shard {shard}"
         missing = waiting.missing_worker(leases, sites, shard)
+        if engine.job.program is not None:
+            subject, missing = "the job", ranks.name_workers(engine.job, leases, [shard])
         return Broken(f"{subject} waited {waited_s(engine, shard, now):.1f} s for {missing}{outlook.advice}")
     worker = leases.workers[holder]
     if worker.reading is not None:

@@ -15,12 +15,16 @@ from paramserver.server.engine.placement.sites import Sites
 from paramserver.server.engine.policies import slowest_shards
 from paramserver.v1.paramserver_pb2 import Wait
 from paramserver.wire.job.reading import SHOWN_AFTER_S, describe_reading
+from paramserver.wire.logs import duration
 
 #: Maximum number of waits that are explained.
 MAX_WAITS = 8
 
 #: A reason mentions what happens next only if it happens within this many seconds.
 _COUNTDOWN_THRESHOLD_S = 30.0
+
+#: Waiting this long for the first workers is normal, so the reason does not yet say that the job may fail.
+_LONG_WAIT_S = 60.0
 
 _MAX_NAMES_LISTED = 4
 
@@ -54,7 +58,7 @@ def longest_waits(leases: Leases, sites: Sites, late: Sequence[int]) -> list[int
         worker = leases.workers[holder]
         return True, worker.assigned_at, worker.last_seen
 
-    if sites.are_incomplete:
+    if sites.are_incomplete or _awaits_first_worker(leases, sites):
         return [*late[:1]]
     if sites.chosen:
         # One wait for each worker, and for each site that has none.
@@ -63,6 +67,11 @@ def longest_waits(leases: Leases, sites: Sites, late: Sequence[int]) -> list[int
             first_shards.setdefault((sites.name_of(shard), leases.shards[shard].holder), shard)
         late = sorted(first_shards.values())
     return list(late) if len(late) <= MAX_WAITS else sorted(nsmallest(MAX_WAITS, late, key=urgency))
+
+
+def _awaits_first_worker(leases: Leases, sites: Sites) -> bool:
+    """Return whether no worker has joined yet, so that all shards wait for the same reason."""
+    return not (leases.workers or leases.left or sites.chosen)
 
 
 class Outlook(NamedTuple):
@@ -96,8 +105,9 @@ def explain_wait(
         if can_skip:
             then = "the job continues without it"
             reason = f"{_name_of(sites, shard)} has no worker; {then}"
-        elif sites.are_incomplete:
-            reason = f"the job waits for {missing}; {then}{_due_in(due_s)}"
+        elif sites.are_incomplete or _awaits_first_worker(leases, sites):
+            is_normal_start = since_s < _LONG_WAIT_S and (due_s is None or due_s > _LONG_WAIT_S)
+            reason = f"the job waits for {missing}" + ("" if is_normal_start else f"; {then}{_due_in(due_s)}")
         else:
             of_shard = "" if sites.chosen else f" of shard {shard}"
             reason = f"{work}{of_shard} waits for {missing}; {then}{_due_in(due_s)}{outlook.advice}"
@@ -168,4 +178,6 @@ def _name_lost_workers(leases: Leases) -> str:
 
 
 def _due_in(due_s: float | None) -> str:
-    return "" if due_s is None else f", in {due_s:.1f} s"
+    if due_s is None:
+        return ""
+    return f", in {due_s:.1f} s" if due_s <= _LONG_WAIT_S else f", in {duration(due_s)}"

@@ -114,7 +114,8 @@ class Sites:
         for number, site in enumerate(self.chosen):
             shard = self._leases.shards[number * self._shards_per_site]
             if shard.missed and shard.holder is None:
-                effects.append(ev.Warn(f"site {site.name} was away for the last {shard.missed} steps"))
+                steps = "step" if shard.missed == 1 else f"{shard.missed} steps"
+                effects.append(ev.Warn(f"site {site.name} was away for the last {steps}"))
 
     def describe_incomplete(self) -> str:
         """Describe the sites that the job waits for, and those that have joined."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.progress.view import View, phase
-from paramserver.client.progress.words import name_of_loss, platform_text, scores_text
+from paramserver.client.progress.words import format_count, name_of_loss, platform_text, scores_text
 from paramserver.training.results.result import Result
 from paramserver.wire.errors import ModelError
 from paramserver.wire.security.printable import printable
@@ -39,7 +39,8 @@ def print_answer(as_json: bool, record: Mapping[str, Any], *lines: object) -> No
 def print_result(result: Result) -> None:
     """Print the summary of a run."""
     loss = "" if result.loss is None else f", {name_of_loss(result.is_loss_recent)} {result.loss:.6g}"
-    print(f"{result.status} after {result.steps} steps and {result.seconds:.2f} s{loss}: {result.reason}")
+    steps = format_count(result.steps, "step")
+    print(f"{result.status} after {steps} and {result.seconds:.2f} s{loss}: {result.reason}")
     if result.data is not None and result.data.sites:
         print(printable(f"training rows: {result.data.describe_sites()}"))
     if result.best is not None:

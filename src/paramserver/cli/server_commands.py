@@ -16,12 +16,14 @@ from paramserver.client.connection.backup import back_up
 from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.ownership import check_job_ownership
 from paramserver.client.connection.status import Status
+from paramserver.client.progress.words import format_count
 from paramserver.client.results import fetch_into_empty_folder
 from paramserver.training.client import RunClient
 from paramserver.training.progress.stderr import progress_on_stderr, transfers_on_stderr
 from paramserver.wire.command_line import server_option
 from paramserver.wire.errors import JobFailed, NotReady, RequestError
 from paramserver.wire.job.schema import SETTABLE_KEYS
+from paramserver.wire.job.states import name_of_end
 from paramserver.wire.security.printable import printable
 
 Server = Annotated[str, server_option("Address of the server: host:port, unix:PATH or @FILE.")]
@@ -119,7 +121,7 @@ def watch(
         print_status(last_status)
     if last_status.state != "done":
         raise JobFailed(
-            f"the job was {last_status.state}: {last_status.reason}"
+            f"the job was {name_of_end(last_status.state, last_status.cause)}: {last_status.reason}"
             if last_status.state == "stopped"
             else last_status.reason
         )
@@ -162,6 +164,7 @@ def export(
     scaling = out.with_name(f"{out.stem}.scaling.npz")
     if scaling_arrays := scaling_for_export(status):
         write_theta(scaling, scaling_arrays)
+    parameters = sum(values.size for values in theta.values())
     record = {
         "job": status.job_id,
         "name": status.name,
@@ -169,7 +172,7 @@ def export(
         "out": str(out),
         "version": version,
         "epoch": epoch,
-        "parameters": sum(values.size for values in theta.values()),
+        "parameters": parameters,
         "theta_sha256": theta_sha256(theta),
         "scaling": str(scaling) if scaling_arrays else None,
     }
@@ -178,7 +181,8 @@ def export(
     else:
         epoch_note = "" if epoch is None else f" (after epoch {epoch:.4g}, with the best validation score)"
         print(f"job {status.name} {describe_state(status)}")
-        print(f"{out}: version {version}{epoch_note}, {record['parameters']} parameters in {len(theta)} tensors")
+        counts = f"{format_count(parameters, 'parameter')} in {format_count(len(theta), 'tensor')}"
+        print(f"{out}: version {version}{epoch_note}, {counts}")
         print(f"θ sha256 {record['theta_sha256']}")
         if scaling_arrays:
             print(f"{scaling}: {', '.join(scaling_arrays)}")

@@ -16,6 +16,7 @@ from paramserver.client.progress.view import Row
 from paramserver.client.progress.words import format_count, format_names, format_number, time_span
 from paramserver.dashboard.overview import Overview
 from paramserver.server.engine.times import STRAGGLER_WAIT_GAP
+from paramserver.wire.job.states import PAUSED
 
 #: A worker counts as slow only if a gradient takes it this many times as long as the others.
 SLOW_FACTOR = 2.0
@@ -84,10 +85,16 @@ def _unreachable(view: Overview) -> Finding:
 def _failure(view: Overview) -> Iterator[Finding]:
     status = view.status
     if status.state == "failed" and status.failure == "not_finite" and status.version:
-        remedy = "Lower the learning rate, and submit the job again."
+        remedy = f"Lower the learning rate, and {_how_to_start_over(view)}."
         yield Finding("fault", "The loss has diverged, and the job has failed", _sentence(status.reason), remedy)
     elif status.state == "failed":
         yield Finding("fault", "The job has failed", _sentence(status.reason))
+
+
+def _how_to_start_over(view: Overview) -> str:
+    if view.is_program:
+        return "run the program again with a new job name"
+    return "start the script again" if view.is_script else "submit the job again"
 
 
 def _disk_errors(view: Overview) -> Iterator[Finding]:
@@ -139,9 +146,10 @@ def _missing_ranks(view: Overview) -> Iterator[Finding]:
     is_overdue = any(not wait.worker and wait.since_s >= UNASSIGNED_GRACE_S for wait in view.status.waiting_for)
     if not view.status.workers:
         yield Finding("fault", "No workers: the job cannot train", remedy="Start the program that pulls and pushes.")
-    elif unassigned_shards and is_overdue:
-        headline = f"Ranks without a worker: {format_names(unassigned_shards)}"
-        evidence = "The job cannot finish without them."
+    elif view.has_ranks and unassigned_shards and is_overdue:
+        ranks = format_names(unassigned_shards)
+        headline = f"Ranks {ranks} have no worker" if len(unassigned_shards) > 1 else f"Rank {ranks} has no worker"
+        evidence = "Each rank has its own data, so no other worker can replace it."
         level: Level = "warning" if view.mode == "async" else "fault"
         yield Finding(level, headline, evidence, "Start your program with each missing rank.")
 
@@ -152,7 +160,7 @@ def _divergence(view: Overview) -> Iterator[Finding]:
             f"It has risen from {format_number(rise[0], 3)} to {format_number(rise[1], 3)}, "
             "so the model is getting worse."
         )
-        remedy = "Stop the job, lower the learning rate, and submit it again."
+        remedy = f"Stop the job, lower the learning rate, and {_how_to_start_over(view)}."
         yield Finding("fault", "The loss is diverging", evidence, remedy)
 
 
@@ -233,15 +241,28 @@ def _slow_workers(view: Overview) -> Iterator[Finding]:
             headline = f"Slow network link{plural}: {format_names(names)}"
             times = f"{time_span(first.transfer_s)} to transfer a gradient and the parameters"
             evidence = f"{names[0]} needs {times}, the others {time_span(usual.transfer_s)}.{effect}"
-            remedy = "Check the network between that machine and the server, or turn on compression (wire.push)."
+            remedy = _slow_link_remedy(view)
         else:
             headline = f"Slow worker{plural}: {format_names(names)}"
             times = f"{time_span(first.compute_s)} to compute a gradient"
             evidence = f"{names[0]} needs {times}, the others {time_span(usual.compute_s)}.{effect}"
-            remedy = "Check what else runs on that machine, or stop the worker. The others take over its shards."
+            remedy = _slow_worker_remedy(view)
             if 0 in first.worker.shards and view.status.HasField("validation"):
                 evidence += " Its time includes the validation."
         yield Finding("warning", headline, evidence, remedy, names)
+
+
+def _slow_link_remedy(view: Overview) -> str:
+    if view.is_script:
+        return "Check the network between that machine and the others."
+    compression = "" if view.is_program else ", or turn on compression (wire.push)"
+    return f"Check the network between that machine and the server{compression}."
+
+
+def _slow_worker_remedy(view: Overview) -> str:
+    if view.has_ranks or view.sites:
+        return f"Check what else runs on that machine, or move the {'site' if view.sites else 'rank'} to a faster one."
+    return "Check what else runs on that machine, or stop the worker. The others take over its work."
 
 
 def _median_waiting_share(rows: Sequence[Row]) -> float:
@@ -272,6 +293,9 @@ def _normal(view: Overview) -> Finding:
             return Finding("note", "A worker is computing the first parameters")
         case "done":
             return Finding("good", f"The job is done after {time_span(status.seconds)}", _sentence(status.reason))
+        case "stopped" if status.cause == "abandoned" or status.reason.startswith(f"{PAUSED}: "):
+            evidence = _sentence(status.reason.removeprefix(f"{PAUSED}: "))
+            return Finding("note", "The job is paused", evidence, "To continue it, start its program again.")
         case "stopped":
             return Finding("note", "The job was stopped", _sentence(status.reason))
         case "following":

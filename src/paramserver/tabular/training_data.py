@@ -132,10 +132,11 @@ class TrainingData:
             known = ", ".join(map(str, self.classes)) if len(self.classes) <= 10 else format_labels(self.classes)
             counted = "1 class" if len(self.classes) == 1 else f"{len(self.classes)} classes"
             parts.append(counted if self.classes == tuple(range(len(self.classes))) else f"{counted} ({known})")
-        else:
-            parts.append("values to predict")
+        kind = "" if self.classes else "numeric "
         if self.label:
-            parts.append(f"label {self.label!r}")
+            parts.append(f"{kind}label {self.label!r}")
+        elif kind:
+            parts.append("numeric labels")
         return ", ".join(parts)
 
     def describe_sites(self) -> str:

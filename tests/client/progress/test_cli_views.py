@@ -80,7 +80,7 @@ def test_the_view_shows_job_workers_and_whom_the_barrier_waits_for(status: pb.St
         "7/20 steps",
         "loss 0.25",
         "2 steps/s · 7 s left",
-        "staleness 0.5, most 2",
+        "staleness 0.5 (max 2)",
         "480 B in, 960 B out",
         "rows of tables: emb 1,234,567",
         "refused pushes: 2 FENCED",
@@ -293,3 +293,14 @@ def test_no_time_left_is_shown_for_an_optimizer_that_stops_by_itself(status: pb.
     status.job_json = '{"optimizer": {"name": "lbfgs"}}'
     view = View().after(Status(pb.StatusResponse(job_id="j1", seconds=1, step=3))).after(Status(status))
     assert (view.steps_per_s, view.left_s) == (2, 0)
+
+
+@pytest.mark.parametrize(
+    ("job", "counted"),
+    [("{}", "1 shard"), ('{"program": {"has_ranks": true}}', "1 rank"), ('{"program": {}}', "1 worker")],
+)
+def test_the_headline_counts_in_the_terms_of_the_job_and_says_that_it_is_paused(job: str, counted: str) -> None:
+    status = pb.StatusResponse(
+        job_id="j", job_json=job, clock=[0], state=pb.JOB_STATE_STOPPED, cause=pb.CAUSE_ABANDONED
+    )
+    assert f" · {counted} · job j · paused" in text_of(render(View(Status(status))))

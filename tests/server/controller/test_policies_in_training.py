@@ -196,7 +196,7 @@ def test_a_straggler_is_refused_and_joins_the_current_round() -> None:
     engine = engine_in_training(backup_workers=2)
     assert not any(isinstance(effect, ev.Apply) for effect in push(engine, 3))
     (wait, *_) = engine.waits(0.0)
-    assert "1 gradients have arrived, 2 close the round" in wait.reason
+    assert "the round has 1 of the 2 gradients that it needs" in wait.reason
     (update, *_) = (effect for effect in push(engine, 1) if isinstance(effect, ev.Apply))
     assert [c.shard for c in update.gradients] == [1, 3]
     assert engine.clocks == [1, 1, 1, 1]

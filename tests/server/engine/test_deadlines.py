@@ -318,7 +318,7 @@ def test_a_shard_without_a_worker_fails_the_job_at_the_announced_time(workers: i
     cluster = Cluster(*[ev.Joined("a", frozenset({0}))][:workers])
     assert cluster.engine.phase == "statistics"
     wait = cluster.engine.waits(cluster.now)[-1]
-    assert (wait.shard, wait.worker, wait.then) == (1, "", "the job fails if that does not happen")
+    assert (wait.shard, wait.worker, wait.then) == (workers, "", "the job fails if that does not happen")
     assert wait.due_s == ABSENT_S
     while cluster.ended() is None:
         cluster.wait_until_deadline("a")

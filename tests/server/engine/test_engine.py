@@ -11,6 +11,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, Code, Kind
 from paramserver.server.engine.policies import make_policy, slowest_shards, why_it_waits
+from paramserver.server.engine.stopping import all_complete
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job, TrainSection
 from tests.support.server.engine import LEASE_S, ROWS, START, Cluster, training
@@ -399,3 +400,15 @@ def test_an_epoch_is_as_many_steps_as_the_largest_shard_or_all_rows_need(
         (assignment,) = grant.assignments
         engine.handle(ev.StatsReceived("a", assignment.shard, assignment.term, count), 0.0)
     assert engine.total_steps == steps
+
+
+def test_a_job_without_workers_says_so_once_and_mentions_its_deadline_only_after_a_minute() -> None:
+    cluster = Cluster(shards=3)
+    cluster.feed(ev.Tick())
+    assert [wait.reason for wait in cluster.engine.waits(cluster.now + 12)] == ["the job waits for a worker to join"]
+    (wait,) = cluster.engine.waits(cluster.now + 120)
+    assert wait.reason == "the job waits for a worker to join; the job fails if that does not happen, in 58 minutes"
+
+
+def test_a_single_step_is_not_called_steps() -> None:
+    assert all_complete(Cluster().engine.job, 1).reason == "the only step is complete"

@@ -8,7 +8,11 @@ from hypothesis import strategies as st
 
 from paramserver.server.engine.events import Timing
 from paramserver.server.engine.times import bottleneck, split_turn
+from paramserver.wire.job.program import program_job
+from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Seconds
+
+JOB = Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}})
 
 
 @pytest.mark.parametrize(
@@ -44,8 +48,17 @@ def test_the_parts_add_up_to_the_turn_whatever_a_worker_reports(computing_s: flo
     ],
 )
 def test_the_bottleneck_is_named(a: Seconds, b: Seconds, expected: str) -> None:
-    assert bottleneck({"a": a, "b": b}).startswith(expected)
+    assert bottleneck(JOB, {"a": a, "b": b}).startswith(expected)
 
 
 def test_no_bottleneck_is_reported_before_the_first_turn() -> None:
-    assert bottleneck({}) == bottleneck({"a": Seconds()}) == ""
+    assert bottleneck(JOB, {}) == bottleneck(JOB, {"a": Seconds()}) == ""
+
+
+def test_a_program_is_advised_neither_to_add_workers_nor_to_compress() -> None:
+    program = program_job({"w": (1,)}, {}, 2, True, {})
+    computing, transfer = {"a": Seconds(9, 1, 0, 0)}, {"a": Seconds(2, 4, 4, 0)}
+    assert bottleneck(JOB, computing).endswith(". More or faster workers would help")
+    assert bottleneck(program, computing).endswith(". Faster workers would help")
+    assert "compression" in bottleneck(JOB, transfer)
+    assert "compression" not in bottleneck(program, transfer)

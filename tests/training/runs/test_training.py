@@ -183,7 +183,7 @@ def test_a_custom_task_and_its_data_are_found_relative_to_the_job_file(
     with np.load(tmp_path / found["run"] / "theta.npz") as theta:
         assert theta["m"] == pytest.approx(4.5, rel=1e-5)
     assert captured.err.splitlines()[-1].startswith("done")
-    assert "10 rows, 1 feature, values to predict, label 'y'" in captured.err.splitlines()
+    assert "10 rows, 1 feature, numeric label 'y'" in captured.err.splitlines()
 
 
 @pytest.mark.long

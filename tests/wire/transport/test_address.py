@@ -33,8 +33,10 @@ def test_malformed_addresses_are_refused_by_name(address: str) -> None:
 @pytest.mark.parametrize(
     ("address", "hint"),
     [
-        ("10.0.0.1", "the port is missing, as in '10.0.0.1:50051'"),
-        ("host:", "the port is missing, as in 'host:50051'"),
+        ("10.0.0.1", "the port is missing, so try '10.0.0.1:50051'"),
+        ("host:", "the port is missing, so try 'host:50051'"),
+        ("50051", "the host is missing, so try '127.0.0.1:50051'"),
+        (":7000", "the host is missing, so try '127.0.0.1:7000'"),
         ("http://host:80/", "leave out 'http://', as in 'host:80'"),
         ("grpc://host:80", "leave out 'grpc://', as in 'host:80'"),
         ("fd00::1:50051", "an IPv6 address needs brackets and a port"),

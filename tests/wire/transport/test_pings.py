@@ -67,6 +67,7 @@ def test_a_silent_peer_fails_the_channel() -> None:
 
     (failure,) = conversation(talk, expects_answers=True).failures
     assert isinstance(failure, Unreachable)
+    assert str(failure).startswith("no answer for ")
 
 
 def test_the_answering_end_replies_to_each_ping_and_never_fails() -> None:

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from paramserver.client.connection.updates import Point, Validation
 from paramserver.client.privacy import Privacy, describe_guarantee, privacy_of
-from paramserver.client.progress.words import format_seconds, name_of_loss, scores_text
+from paramserver.client.progress.words import format_count, format_seconds, name_of_loss, scores_text
 from paramserver.models.model import Model
 from paramserver.tabular.linear_units import needs_unit_conversion
 from paramserver.tabular.saved_model import DATA_FILE, JOB_FILE, SCALING_FILE, read_saved
@@ -201,14 +201,14 @@ class Result:
 
     def __repr__(self) -> str:
         count = len(self.gradient_counts)
-        workers = "1 worker" if count == 1 else f"{count} workers"
+        workers = format_count(count, "worker")
         where = workers if count else "this process"
         values = {} if self.loss is None else {name_of_loss(self.is_loss_recent): self.loss}
         if self.best is not None:
             values |= {f"validation_{name}": value for name, value in self.best.scores.items()}
         scores = "".join(f", {name} {value:.6g}" for name, value in (values | self.metrics).items())
         scores += "" if self.privacy is None else f", {self.privacy.bound}"
-        steps = f"{self.steps} steps of {self.optimizer} in {format_seconds(self.seconds)}"
+        steps = f"{format_count(self.steps, 'step')} of {self.optimizer} in {format_seconds(self.seconds)}"
         return f"Result({self.status}: {steps} in {where}{scores})"
 
 
@@ -280,7 +280,8 @@ def _read_summary(run: Path, job: Job) -> Result:
 
 def _html(result: Result) -> str:
     """Return the loss curve, if matplotlib is installed, and a table with the scores and what each worker did."""
-    rows = {result.status: result.reason, "time": f"{format_seconds(result.seconds)} for {result.steps} steps"}
+    steps = format_count(result.steps, "step")
+    rows = {result.status: result.reason, "time": f"{format_seconds(result.seconds)} for {steps}"}
     rows["optimizer"] = result.optimizer
     if result.data is not None:
         rows["data"] = str(result.data)

@@ -42,8 +42,10 @@ def address_fault(address: str, lowest_port: int = 1) -> str:
     hint = ""
     if separator:
         hint = f"; leave out '{scheme}://', as in {rest.rstrip('/')!r}"
+    elif re.fullmatch(r":?[0-9]+", address):
+        hint = f"; the host is missing, so try '127.0.0.1:{address.lstrip(':')}'"
     elif re.fullmatch(r"[A-Za-z0-9_.\-]+:?", address):
-        hint = f"; the port is missing, as in '{address.rstrip(':')}:{DEFAULT_PORT}'"
+        hint = f"; the port is missing, so try '{address.rstrip(':')}:{DEFAULT_PORT}'"
     elif address.count(":") > 1 and re.fullmatch(r"\[?[0-9A-Fa-f:.]+\]?", address):
         hint = f"; an IPv6 address needs brackets and a port, as in '[::1]:{DEFAULT_PORT}'"
     return f"allowed are 'host:port' and 'unix:PATH'{hint}"

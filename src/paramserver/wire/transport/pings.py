@@ -65,7 +65,8 @@ class Pings:
         self._unanswered = 0 if has_received else self._unanswered + 1
         if self._expects_answers and self._unanswered == MAX_UNANSWERED:
             silence_s = PING_INTERVAL_S * MAX_UNANSWERED
-            channel.fail(Unreachable(f"nothing has arrived on the data channel for {silence_s:g} s"))
+            reason = f"no answer for {silence_s:g} s: the other side may be frozen, or the network may be down"
+            channel.fail(Unreachable(reason))
             return
         if channel.is_drained and (has_received or self._expects_answers):
             channel.send(b"")
