@@ -47,6 +47,7 @@ class JobSummary(_Summary):
     """A job in the list of a server. The .proto explains the fields of `message`."""
 
     state: JobState  # type: ignore[assignment]
+    cause: Cause  # type: ignore[assignment]
 
     def __init__(self, message: pb.JobSummary) -> None:
         self.message = message

@@ -24,7 +24,7 @@ from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import MAX_STEPS, Job
-from paramserver.wire.job.states import PAUSED, to_enum
+from paramserver.wire.job.states import to_enum
 
 
 class SharedStatus:
@@ -133,11 +133,8 @@ def summarise(jobs: JobManager, record: JobRecord) -> pb.JobSummary:
         cause = controller.engine.cause if controller.engine.ended else ""
     else:
         state, reason, _, cause = record.end or JobOutcome("failed", "the server has no snapshot of it")
-    if cause == "abandoned":
-        # A summary has no cause, so only its reason can tell a paused job from a stopped one.
-        reason = f"{PAUSED}: {reason}"
     fields = {name: value for name, value in record if name not in ("waiting", "failure", "end", "job_json")}
-    return pb.JobSummary(state=to_enum(pb.JobState, state), reason=reason, **fields)
+    return pb.JobSummary(state=to_enum(pb.JobState, state), reason=reason, cause=to_enum(pb.Cause, cause), **fields)
 
 
 def describe_job(job: AnyJob, with_data: bool = True) -> pb.StatusResponse:

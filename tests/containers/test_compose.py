@@ -402,76 +402,61 @@ def test_each_site_sees_only_its_own_rows(clone: Shell) -> None:
         assert "Read-only" in clone.run(f"docker compose run --rm --no-deps {site} touch folder/rows.csv", status=1)
 
 
-def fit_line(slope: int) -> list[str]:
-    """Return the lines that the example of pull and push must print. Equal digits mean equal bits."""
-    theta = np.zeros(2)
-    for step in range(300):
-        parts = []
-        for rank in range(4):
-            rng = np.random.default_rng([rank, step])
-            x = rng.normal(size=32)
-            error = theta[0] * x + theta[1] - (slope * x + 1 + rng.normal(scale=0.1, size=32))
-            parts.append(np.array([np.sum(error * x), np.sum(error)]))
-        theta -= ((parts[0] + parts[1]) + (parts[2] + parts[3])) / 128 * 0.1
-    assert theta == pytest.approx([slope, 1], abs=0.01)
-    return [f"b = {theta[1]}", f"w = {theta[0]}"]
+def write_districts(project: Path) -> np.ndarray:
+    """Give the three workers house prices of different sizes and levels, and return the least-squares solution."""
+    rng = np.random.default_rng(0)
+    tables = []
+    for name, count, area in (("east", 4000, 1200), ("west", 1500, 2500), ("south", 500, 800)):
+        x = np.c_[rng.normal(area, 300, count), rng.integers(1, 6, count), rng.integers(1950, 2020, count)]
+        tables.append(np.c_[x, x @ [150, 9000, 700] + 20 * area + rng.normal(-1e6, 2e4, count)])
+        np.savetxt(project / name / "rows.csv", tables[-1], delimiter=",", header="area,rooms,year,price", comments="")
+    rows = np.concatenate(tables)
+    return np.linalg.lstsq(np.c_[rows[:, :-1], np.ones(len(rows))], rows[:, -1])[0]
 
 
-def printed_line(output: str) -> list[str]:
-    return sorted(re.findall(r"\b[wb] = \S+", output))
+def printed_weights(output: str) -> list[float]:
+    return list(json.loads(re.findall(r"\bw = (\[.*\])", output)[-1]))
 
 
-def test_pull_and_push_has_the_bits_of_numpy_after_kills_and_after_an_edit(clone: Shell) -> None:
-    file = "examples/pull_push/compose/compose.yml"
-    page = (ROOT / "docs/containers.md").read_text(encoding="utf-8")
-    (up,) = re.findall(rf"docker compose --file {file} up .*", page)
-    clone.environment["COMPOSE_FILE"] = file
-    folder, log = (clone.folder / file).parent, clone.folder / "up.log"
-    source, loop = (folder / "worker.py").read_text(encoding="utf-8"), "for step in server.steps():\n"
-    gated = source.replace(loop, loop + "            print(f'at {step}.'); Gate(Path('folder')).wait(step)\n")
-    # Only the test asks for snapshots.
-    gated = gated.replace("steps=300,", "steps=300, snapshot_every_s=3600,")
-    (folder / "worker.py").write_text("from gate import Gate\n" + gated, encoding="utf-8")
-    shutil.copy(ROOT / "tests/support/processes/gate.py", folder)
-    gate, logs = Gate(folder), "docker compose logs worker"
+def test_pull_and_push_in_another_project_matches_least_squares_also_after_kills(clone: Shell, tmp_path: Path) -> None:
+    image = clone.environment["COMPOSE_PROJECT_NAME"]
+    clone.run(f"docker build --tag {image} .")
+    project = shutil.copytree(ROOT / "examples/pull_push/compose", tmp_path / "elsewhere")
+    file, program, log = project / "compose.yml", project / "worker.py", project / "up.log"
+    file.write_text(file.read_text(encoding="utf-8").replace("image: paramserver", f"image: {image}"), encoding="utf-8")
+    expected = write_districts(project)
+    give_to_owner(project)
+    clone.folder = project
 
-    def wait_for(text: str) -> None:
-        wait_until(lambda: running.poll() is not None or text in clone.run(logs), f"a worker prints {text!r}")
-        assert running.poll() is None, log.read_text(encoding="utf-8")
+    output = clone.run("docker compose up")
+    calm = printed_weights(output)
+    np.testing.assert_allclose(calm, expected, rtol=1e-6)
+    assert "rank" not in output
+    assert clone.run("docker compose --progress quiet run --rm -T west find /job -name '*.csv'").split() == [
+        "/job/folder/rows.csv"
+    ]
+    again = clone.run("docker compose up")
+    assert "had already ended" in again
+    assert printed_weights(again) == calm
 
-    def crash(service: str) -> None:
-        # Docker would not restart the container after `docker kill`.
-        clone.run(f"docker compose exec -T {service} sh -c 'kill -KILL -1'", status=None)
-
-    gate.hold(100)
-    with clone.start(f"exec {up} > up.log 2>&1") as running:
+    clone.run("docker compose down --volumes")
+    held = "for _ in server.steps():\n        print(f'at {_}.'); Gate(Path()).wait(_)\n"
+    gate_code = (ROOT / "tests/support/processes/gate.py").read_text(encoding="utf-8")
+    source = program.read_text(encoding="utf-8").replace("for _ in server.steps():\n", held)
+    program.write_text(gate_code + source, encoding="utf-8")
+    gate = Gate(project / "east")
+    gate.hold(3)
+    with clone.start("exec docker compose up > up.log 2>&1") as running:
         try:
-            wait_for("at 100.")
-            assert wait_for_snapshot(clone) == 100
-            gate.hold(150)
-            wait_for("at 150.")
-            crash("server")
-            gate.hold(200)
-            wait_for("at 200.")
-            # The job can now finish only if Docker restarts a worker.
-            clone.run("docker kill $COMPOSE_PROJECT_NAME-worker-1 $COMPOSE_PROJECT_NAME-worker-2")
-            crash("--index 3 worker")
-            wait_for("joining the run at step 200")
+            wait_until(lambda: log.exists() and "at 3." in log.read_text(encoding="utf-8"), "step 3")
+            for service in ("server", "west"):
+                # Docker would not restart the container after `docker kill`.
+                clone.run(f"docker compose exec -T {service} sh -c 'kill -KILL -1'", status=None)
             gate.open()
-            assert running.wait() == 0, log.read_text(encoding="utf-8")
+            assert running.wait() == 0
         finally:
             running.kill()
-    assert printed_line(log.read_text(encoding="utf-8")) == fit_line(slope=2)
-    assert "the steps are repeated from step 100" in clone.run(logs)
+    assert printed_weights(log.read_text(encoding="utf-8")) == calm
 
-    again = clone.run(up)
-    assert "has already ended" in again
-    assert printed_line(again) == fit_line(slope=2)
-    # A late worker must exit with status 0, or Docker would restart it forever.
-    clone.run("docker compose run --rm -T worker")
-
-    # One of five workers has no batch.
-    (folder / "worker.py").write_text(source.replace("2 * x", "3 * x"), encoding="utf-8")
-    edited = clone.run(up.replace("worker=3", "worker=5"))
-    assert "has already ended" not in edited
-    assert printed_line(edited) == fit_line(slope=3)
+    program.write_text("raise ValueError('a bug of the user')", encoding="utf-8")
+    assert "ValueError: a bug of the user" in clone.run("docker compose up", status=None)

@@ -56,7 +56,6 @@ SCENES = {
     "a program without ranks misses none": (status(*BUSY, **unheld(5), job_json=NO_RANKS), NORMAL),
     "a stopped job": (status(state=pb.JOB_STATE_STOPPED), "The job was stopped"),
     "a paused job": (status(state=pb.JOB_STATE_STOPPED, cause=pb.CAUSE_ABANDONED), "The job is paused"),
-    "a paused job in the list": (status(state=pb.JOB_STATE_STOPPED, reason="paused: no worker"), "The job is paused"),
     "a shard that moves": (status(*BUSY, **unheld(0.1)), NORMAL),
     "a recent death": (status(*BUSY, left=died(5)), "Worker d has died"),
     "an old death": (status(*BUSY, left=died(500)), NORMAL),

@@ -10,12 +10,14 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import paramserver as ps
 from benchmarks.machines import Machine, Network, Process
 from paramserver.snapshots.files import stored_jobs
 from tests.support.processes.cluster import until
+from tests.support.workloads.launched_regression import PROGRAM, held_processes, plain_loop, saved_bits
 
 SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
 
@@ -84,6 +86,15 @@ for epoch in run.epochs(1000):
         break
 with main_first():
     (signs / host).write_text(run.digest().hex())
+""",
+    "fit.py": PROGRAM,
+    "own_data.py": """
+import paramserver as ps
+
+with ps.connect(init={"w": 0.0}, steps=1, learning_rate=1, reduce="sum") as server:
+    for step in server.steps():
+        server.push({"w": -float(open("rate.txt").read())})
+open("written.txt", "w").close()
 """,
     "model.py": "from paramserver.tabular.models.linear import LinearRegression\nclass Model(LinearRegression): ...\n",
     "job.toml": 'task.use = "model.py:Model"\ndata = { source = "builtin:linear", shards = 3 }\ntrain.steps = 50\n',
@@ -303,3 +314,43 @@ def test_a_large_file_comes_back_after_a_full_disk(machines: list[Machine], tmp_
         assert start_large(machines, tmp_path).wait(DEADLINE_S) == status, (tmp_path / "launch.log").read_text()
         assert last_line in (tmp_path / "launch.log").read_text().splitlines()[-1]
     assert has_large_file(machines[0], tmp_path)
+
+
+def test_a_program_has_the_bits_of_numpy_on_three_hosts_after_kills(machines: list[Machine], tmp_path: Path) -> None:
+    signs, log = tmp_path / "signs", tmp_path / "launch.log"
+    for step in (10, 20):
+        (signs / f"hold-{step}").touch()
+    hosts = "localhost,machine1,machine2"
+    launcher = launch(machines, "--program", "--hosts", hosts, "--run", "run", "fit.py", str(signs))
+    until(lambda: len(held_processes(signs, 10)) == 3, "step 10", DEADLINE_S)
+    (rank,) = (each for each in machines[1].processes() if "fit.py" in each.command)
+    os.kill(rank.pid, signal.SIGKILL)
+    (signs / "hold-10").unlink()
+
+    until(lambda: len(held_processes(signs, 20)) == 3, "step 20", DEADLINE_S)
+    (ssh,) = (each for each in machines[0].processes() if "BatchMode" in each.command and "machine2" in each.command)
+    os.kill(ssh.pid, signal.SIGKILL)
+    until(lambda: len(held_processes(signs, 20, rank=2)) == 2, "a new process on the third host", DEADLINE_S)
+    (signs / "hold-20").unlink()
+
+    assert launcher.wait(DEADLINE_S) == 0, log.read_text()
+    assert saved_bits(tmp_path / "project/run") == plain_loop(3)
+    assert "rank 1 was killed by signal 9; it is restarted" in log.read_text()
+    for number in range(3):
+        assert f"rank {number} of 3 has {plain_loop(3).hex()}" in log.read_text()
+    assert commands(machines) == []
+
+
+def test_a_host_keeps_its_own_data_and_gets_the_code_of_a_program(machines: list[Machine], tmp_path: Path) -> None:
+    sshd = next(each for each in machines[1].processes() if each.command.startswith("sshd"))
+    own_folder = Path(f"/proc/{sshd.pid}/root{tmp_path}/project")
+    (own_folder / "rate.txt").write_text("2")
+    (own_folder / "own_data.py").write_text("raise ValueError('an old version')")
+    status = launch(machines, "--program", "--hosts", "localhost,machine1,machine2", "own_data.py").wait(DEADLINE_S)
+    output = (tmp_path / "launch.log").read_text()
+    assert status == 0, output
+    with np.load(tmp_path / "project/runs/own_data/theta.npz") as theta:
+        assert theta["w"] == pytest.approx(0.05 + 2 + 0.05)
+    assert "machine1 uses its own version of rate.txt" in output
+    assert "the job has left written.txt on machine2" in output
+    assert (tmp_path / "project/written.txt").exists()

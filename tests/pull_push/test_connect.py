@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from itertools import islice
 from typing import Any
 
@@ -9,6 +10,8 @@ import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.pull_push.calls import Calls
+from paramserver.wire.job.program import program_job
 from paramserver.wire.security.keys import FILE_VARIABLE, KEY_VARIABLE
 from tests.support.processes.cluster import Cluster, until
 from tests.support.processes.servers import Servers
@@ -17,7 +20,7 @@ from tests.support.workloads.counting import ONE, connect, count, in_thread, tot
 IMPATIENT_SERVER = """
 import runpy
 from paramserver.server.jobs.programs import program_workers
-program_workers.ABANDON_TIMEOUT_S = 0.5
+program_workers.PAUSE_TIMEOUT_S = 0.5
 runpy.run_module("paramserver.server", run_name="__main__")
 """
 
@@ -149,8 +152,39 @@ def test_an_abandoned_job_makes_room_and_continues_later(cluster: Cluster) -> No
     assert count(address, "next")[1] == 5
     assert ") is paused: it had no worker" in cluster.logs()
     with ps.Client(address) as client:
-        assert client.jobs()[0].reason.startswith("paused: it had no worker")
+        assert client.jobs()[0].cause == "abandoned"
     assert count(address, "abandoned", finished_ok=True) == ([2, 3, 4], 5)
+
+
+def pause_announced_to_the_next_job(address: str) -> str:
+    """Submit a job, and return what its workers would be told."""
+    with closing(Calls(address, 40)) as calls:
+        job_id, _ = calls.open("next", program_job({"w": (2,)}, {}, 1, True, {}), finished_ok=False)
+        progress = calls.poll(job_id)
+    assert progress is not None
+    return progress.reason
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("options", "settings", "restarts", "seconds"),
+    [
+        (["--state", "state"], {}, False, 5),
+        (["--state", "state"], {}, True, 60),
+        (["--state", "state"], {"durability": "none"}, False, 60),
+        ([], {}, False, 60),
+    ],
+)
+def test_a_job_gives_way_soon_unless_it_would_be_lost_or_the_server_has_restarted(
+    cluster: Cluster, options: list[str], settings: dict[str, str], restarts: bool, seconds: int
+) -> None:
+    control = cluster.server("127.0.0.1:0", *options)
+    interrupt(control.address, "first", **settings)
+    if restarts:
+        control.process.terminate()
+        control.process.wait()
+        cluster.server(control.address, *options)
+    assert f"paused after {seconds} s without a worker" in pause_announced_to_the_next_job(control.address)
 
 
 @pytest.mark.ci

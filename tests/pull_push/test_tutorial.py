@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from tests.support.processes.cluster import DEADLINE_S
@@ -59,3 +60,32 @@ def test_grpcurl_takes_a_step(address: str, tmp_path: Path) -> None:
     command = ["bash", "-e", "-c", script.replace(DEFAULT, address)]
     output = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True, timeout=DEADLINE_S)
     assert re.search(r'"counted":true.*"values":\[0.5,-1\].*"ended":true', "".join(output.split()))
+
+
+@pytest.mark.ci
+def test_the_client_of_the_readme_prints_what_it_says(tmp_path: Path) -> None:
+    code = re.findall(r"```python\n(.*?)```", README, re.DOTALL)[1]
+    assert code == (ROOT / "examples/use_client.py").read_text(encoding="utf-8")
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, text=True, timeout=DEADLINE_S)
+    assert code.endswith(f"  # {output}")
+
+
+@pytest.mark.ci
+def test_threads_find_the_mean_of_their_ranks() -> None:
+    assert run(EXAMPLES["threads"], DEFAULT) == "0.5"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("example", "expected"), [("launched", {"w": 2, "b": 1}), ("pytorch", {"weight": 1, "bias": 0})]
+)
+def test_one_command_runs_an_example(tmp_path: Path, example: str, expected: dict[str, int]) -> None:
+    if example == "pytorch":
+        pytest.importorskip("torch", reason="needs PyTorch: make test-all")
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    [words] = re.findall(r"paramserver (launch .*\.py)", EXAMPLES[example])
+    subprocess.run([sys.executable, "-m", "paramserver.cli", *words.split()], cwd=tmp_path, check=True, timeout=100)
+    with np.load(tmp_path / "runs" / example / "theta.npz") as theta:
+        for name, value in expected.items():
+            np.testing.assert_allclose(theta[name], value, atol=1e-3)

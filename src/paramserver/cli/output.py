@@ -14,6 +14,7 @@ from paramserver.client.progress.view import View, phase
 from paramserver.client.progress.words import format_count, name_of_loss, platform_text, scores_text
 from paramserver.training.results.result import Result
 from paramserver.wire.errors import ModelError
+from paramserver.wire.job.states import name_of_end
 from paramserver.wire.security.printable import printable
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ def describe_state(status: Status) -> str:
     """Return the state of a job as the end of a sentence, such as "is running"."""
     if phase(status.state) == "running":
         return "is running"
-    return f"{'has' if status.state == 'failed' else 'is'} {status.state}: {status.reason}"
+    return f"{'has' if status.state == 'failed' else 'is'} {name_of_end(status.state, status.cause)}: {status.reason}"
 
 
 def print_jobs(jobs: Sequence[JobSummary]) -> None:
@@ -108,7 +109,8 @@ def print_jobs(jobs: Sequence[JobSummary]) -> None:
         loss = f"{job.loss:.4g}" if job.HasField("loss") else "–"
         if job.is_loss_recent and job.HasField("loss"):
             loss += " (recent)"
-        cells = job.name, job.submitted_by or "–", job.key, submitted, phase(job.state), steps, loss
+        state = name_of_end(phase(job.state), job.cause)
+        cells = job.name, job.submitted_by or "–", job.key, submitted, state, steps, loss
         table.add_row(*map(Text, cells))
     console = _console()
     # Prevent truncation, because a truncated job name could not be pasted into a command.

@@ -78,7 +78,7 @@ def summary(status: Status) -> dict[str, Any]:
 
 def job_summary(job: JobSummary) -> dict[str, Any]:
     """Return a job as `paramserver jobs --json` prints it. Times are seconds since 1970."""
-    return _fields(job, "submitted_at", "started_at", "ended_at", "reason", "submitted_by")
+    return _fields(job, "submitted_at", "started_at", "ended_at", "reason", "cause", "submitted_by")
 
 
 def _fields(message: Any, *optional: str) -> dict[str, Any]:

@@ -16,7 +16,6 @@ from paramserver.client.progress.view import Row
 from paramserver.client.progress.words import format_count, format_names, format_number, time_span
 from paramserver.dashboard.overview import Overview
 from paramserver.server.engine.times import STRAGGLER_WAIT_GAP
-from paramserver.wire.job.states import PAUSED
 
 #: A worker counts as slow only if a gradient takes it this many times as long as the others.
 SLOW_FACTOR = 2.0
@@ -293,8 +292,8 @@ def _normal(view: Overview) -> Finding:
             return Finding("note", "A worker is computing the first parameters")
         case "done":
             return Finding("good", f"The job is done after {time_span(status.seconds)}", _sentence(status.reason))
-        case "stopped" if status.cause == "abandoned" or status.reason.startswith(f"{PAUSED}: "):
-            evidence = _sentence(status.reason.removeprefix(f"{PAUSED}: "))
+        case "stopped" if status.cause == "abandoned":
+            evidence = _sentence(status.reason)
             return Finding("note", "The job is paused", evidence, "To continue it, start its program again.")
         case "stopped":
             return Finding("note", "The job was stopped", _sentence(status.reason))

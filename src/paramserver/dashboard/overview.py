@@ -87,6 +87,7 @@ def with_job(view: Overview, job_id: str, opened: OpenedJob) -> Overview:
         status = pb.StatusResponse(
             **{name: getattr(job, name) for name in ("job_id", "name", "key", "submitted_by", "reason", "total_steps")},
             state=to_enum(pb.JobState, job.state),
+            cause=to_enum(pb.Cause, job.cause),
             step=job.steps,
             is_loss_recent=job.is_loss_recent,
             loss=job.loss if job.HasField("loss") else None,

@@ -17,6 +17,7 @@ from paramserver.client.progress.view import phase
 from paramserver.client.progress.words import format_number, name_of_loss, owner_text, time_span
 from paramserver.dashboard.diagnosis import Finding
 from paramserver.dashboard.overview import OpenedJob, Overview
+from paramserver.wire.job.states import name_of_end
 from paramserver.wire.security.printable import printable
 
 #: The page shows this many findings below the first one.
@@ -94,7 +95,7 @@ def jobs(view: Overview) -> str:
 
 
 def _job(job: JobSummary, view: Overview) -> str:
-    state = phase(job.state)
+    state = name_of_end(phase(job.state), job.cause)
     # Take the displayed job's progress from the status, which is refreshed more often than the job list.
     is_shown = job.job_id == view.status.job_id
     share = None

@@ -20,6 +20,7 @@ from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, ProgramServi
 from paramserver.wire.errors import NotReady, RequestError, Unreachable, from_rpc_error
 from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import OUTAGE_LOG_DELAY_S
 from paramserver.wire.security.printable import make_printable
 from paramserver.wire.tensors.embeddings import tensor_names
 from paramserver.wire.tensors.layout import Array
@@ -29,9 +30,6 @@ from paramserver.worker.exchange.embedding_rows import DistinctKeys
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-#: A wait is logged only after this many seconds.
-LOG_WAIT_AFTER_S = 2.0
 
 #: The same reason for waiting is logged again after this many seconds.
 REMINDER_INTERVAL_S = 60.0
@@ -94,7 +92,7 @@ class Calls:
     def log_wait(self, message: str, began: float) -> None:
         """Log why the program has waited since `began`, unless the wait is short or the reason is not new."""
         now = time.monotonic()
-        if now >= began + LOG_WAIT_AFTER_S and now >= self._logged_at.get(message, -math.inf) + REMINDER_INTERVAL_S:
+        if now >= began + OUTAGE_LOG_DELAY_S and now >= self._logged_at.get(message, -math.inf) + REMINDER_INTERVAL_S:
             self._logged_at = {text: at for text, at in self._logged_at.items() if now < at + REMINDER_INTERVAL_S}
             self._logged_at[message] = now
             log.warning("%s", message)

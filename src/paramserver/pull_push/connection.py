@@ -25,7 +25,7 @@ from paramserver.pull_push.session_thread import SessionThread
 from paramserver.pull_push.step_source import StepSource, is_same_step
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError
-from paramserver.wire.job.program import layout_of, ranks_may_leave, tables_of, why_invalid_push
+from paramserver.wire.job.program import ends_by_rule, layout_of, ranks_may_leave, tables_of, why_invalid_push
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
@@ -70,7 +70,7 @@ class Connection:
         self._tensor_order = [tensor.name for tensor in layout_of(job).tensors] if init is None else list(init)
         self._init = init
         label = f"job {name}" if rank is None else f"job {name}, rank {rank}"
-        self._source = StepSource(calls, session, job_id, label, self._step_number, job.train.updates is not None)
+        self._source = StepSource(calls, session, job_id, label, self._step_number, ends_by_rule(job))
         #: The step that has arrived and is not pushed yet.
         self._step: Step | None = None
         #: When `steps` yielded `_step`; None if it has not.
@@ -226,7 +226,7 @@ class Connection:
             raise RequestError(reason)
         if self._is_obsolete:
             why = "the server has withdrawn the step" if self._source.end is None else "the job has ended"
-            if not self._source.has_reached_updates:
+            if not self._source.has_ended_by_rule:
                 self._source.warn(
                     f"the push of step {self._step_number(step.assignment)} does not count, because {why}"
                 )

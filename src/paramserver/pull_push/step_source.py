@@ -31,7 +31,7 @@ class StepSource:
     Args:
         label: begins each line of the log, such as "job line, rank 0".
         step_number: returns the number by which the program knows a step.
-        has_update_limit: whether the job has `train.updates`. The steps that are in progress at its end do not count.
+        ends_by_rule: see `wire.job.program.ends_by_rule`.
     """
 
     def __init__(
@@ -41,14 +41,14 @@ class StepSource:
         job_id: str,
         label: str,
         step_number: Callable[[pb.Assignment], int],
-        has_update_limit: bool = False,
+        ends_by_rule: bool = False,
     ) -> None:
         self._calls = calls
         self._session = session
         self._job_id = job_id
         self._label = label
         self._step_number = step_number
-        self._has_update_limit = has_update_limit
+        self._ends_by_rule = ends_by_rule
         #: Set once the job is done or stopped, and its result is saved.
         self.end: pb.PollProgramResponse | None = None
         #: The dense tensors of the result and their version, or why they cannot be read; None before the end.
@@ -74,9 +74,9 @@ class StepSource:
         self._refusal_count = 0
 
     @property
-    def has_reached_updates(self) -> bool:
-        """Whether the job has made all its `train.updates`, so that it is normal if the last push did not count."""
-        return self._has_update_limit and self.end is not None and self.end.state == pb.JOB_STATE_DONE
+    def has_ended_by_rule(self) -> bool:
+        """Whether the job is done by a rule such as `updates`, so that it is normal if the last push did not count."""
+        return self._ends_by_rule and self.end is not None and self.end.state == pb.JOB_STATE_DONE
 
     def wait_until_joined(self) -> None:
         """Wait until the job has left the queue and accepted this worker."""
@@ -231,7 +231,7 @@ class StepSource:
         self._last_pushes.pop(refusal.shard, None)
         if refusal.code == pb.Refusal.CODE_INVALID:
             raise ModelError(f"the server has refused the last push: {printable(refusal.reason)}")
-        if refusal.code == pb.Refusal.CODE_FENCED and self._has_update_limit:
+        if refusal.code == pb.Refusal.CODE_FENCED and self._ends_by_rule:
             # The push came after the last update.
             return
         self._refusal_count += 1
@@ -271,7 +271,7 @@ class StepSource:
         self.end = end
         self._offered_step = None
         self._unconfirmed_push = None
-        if not self.has_reached_updates and (lost := self.describe_lost_pushes(end.clock)):
+        if not self.has_ended_by_rule and (lost := self.describe_lost_pushes(end.clock)):
             self.warn(f"the job has ended without {lost}: {end.reason}")
         elif end.state == pb.JOB_STATE_STOPPED:
             self.warn(f"the job is stopped: {end.reason}")

@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 #: Begins each line that this package adds to a script's stderr. The worker sends such lines as notices.
 NOTICE_PREFIX = "paramserver: "
 
-#: A missing server causes a warning only after this many seconds, because processes may start and end in any order.
+#: A missing process causes a warning only after this many seconds, because processes start and end in any order.
 OUTAGE_LOG_DELAY_S = 5.0
 
 _TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"

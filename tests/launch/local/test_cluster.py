@@ -218,3 +218,38 @@ def test_local_processes_accept_only_their_own_key(
             assert owner.status().state == "done"
     assert own_key(cluster.address) == own_key()
     assert not [*tmp_path.glob("*.key")]
+
+
+SPAWNING = """
+import multiprocessing
+import paramserver as ps
+
+def work(address, rank):
+    with ps.connect(address, "mean", init={"w": [0.0, 0.0]}, workers=2, rank=rank, steps=1, learning_rate=1) as server:
+        for _ in server.steps():
+            server.push({"w": [-rank, -1]})
+
+if __name__ == "__main__":
+    # The pool is older than the cluster, so it can inherit nothing from it.
+    with multiprocessing.get_context("spawn").Pool(2) as pool, ps.LocalCluster(workers=0, servers=2) as cluster:
+        pool.starmap(work, [(cluster.address, 0), (cluster.address, 1)])
+        print(ps.read(cluster.address, "mean")["w"])
+"""
+
+
+@pytest.mark.ci
+def test_spawned_processes_find_all_servers_and_the_key_by_the_address(tmp_path: Path) -> None:
+    (tmp_path / "spawning.py").write_text(SPAWNING)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("PARAMSERVER", "XDG"))}
+    command = [sys.executable, "-W", "error", tmp_path / "spawning.py"]
+    done = subprocess.run(command, env=environment | {"HOME": str(tmp_path)}, capture_output=True, timeout=60)
+    assert (done.stdout, done.stderr) == (b"[0.5 1. ]\n", b"")
+
+
+def test_a_cluster_has_no_address_before_its_start() -> None:
+    cluster = LocalCluster(workers=0)
+    with pytest.raises(RequestError, match=r"call its start\(\)"):
+        Client(cluster.address)
+    with Client(cluster.start().address) as client:
+        assert client.jobs() == []
+    cluster.stop()

@@ -107,6 +107,12 @@ def ranks_may_leave(job: Job) -> bool:
     return counts_updates(job) and not job.train.weighted
 
 
+def ends_by_rule(job: Job) -> bool:
+    """Return whether the job may be done while workers are in a step, whose pushes then do not count."""
+    has_rule = job.stop.target_loss is not None or job.stop.tolerance or job.stop.max_seconds
+    return bool(has_rule or job.train.updates is not None or job.optimizer.uses_line_search)
+
+
 def why_invalid_push(job: Job, samples: int, has_loss: bool) -> str:
     """Return why a program cannot push with this number of samples, or without a loss; empty if it can."""
     if not samples:

@@ -18,9 +18,6 @@ FailureKind = Literal["", "job", "data", "model", "not_finite"]
 WorkerState = Literal["ready", "silent", "stuck", "slow", "failed", "left", "died"]
 WorkerActivity = Literal["", "computes", "waits", "finished"]
 
-#: What messages call a job that was stopped with the cause `abandoned`. It continues when a worker returns.
-PAUSED = "paused"
-
 
 class Ending(NamedTuple):
     """Why training ends: a machine-readable cause and a human-readable reason."""
@@ -46,5 +43,8 @@ def _prefix(enum: EnumDescriptor) -> str:
 
 
 def name_of_end(state: str, cause: str) -> str:
-    """Return the word that messages use for a job that has ended: "done", "failed", "stopped" or "paused"."""
-    return PAUSED if cause == "abandoned" else state
+    """Return the word that messages use for a job that has ended: "done", "failed", "stopped" or "paused".
+
+    A paused job was stopped with the cause `abandoned`, and continues when a worker returns.
+    """
+    return "paused" if cause == "abandoned" else state

@@ -1,0 +1,243 @@
+"""`paramserver launch --program` on one machine, alone and under other launchers."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+import psutil
+import pytest
+from safetensors.numpy import load_file
+
+import paramserver as ps
+from tests.support.processes.cluster import DEADLINE_S, has_ended, subprocess_env, until
+from tests.support.workloads.launched_regression import PROGRAM, held_processes, plain_loop, saved_bits
+
+LAUNCH = [sys.executable, "-m", "paramserver.cli", "launch"]
+
+#: θ is the number of pushes, times `UNIT`.
+COUNTING = """
+import sys
+import paramserver as ps
+
+UNIT = 1.0
+with ps.connect(init={"w": 0.0}, steps=5, learning_rate=1) as server:
+    for step in server.steps():
+        server.push({"w": -UNIT})
+"""
+
+Start = Callable[..., "subprocess.Popen[bytes]"]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    """Start the command in the test's folder. The output of all commands goes to the file `output` there."""
+    processes = []
+
+    def start(*words: str, under: Sequence[str] = (), **variables: str) -> subprocess.Popen[bytes]:
+        with (tmp_path / "output").open("ab") as output:
+            command = [*under, *LAUNCH, *words]
+            environment = subprocess_env() | variables
+            processes.append(subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=output, stderr=output))
+        return processes[-1]
+
+    (tmp_path / "fit.py").write_text(PROGRAM, encoding="utf-8")
+    yield start
+    for process in processes:
+        process.kill()
+        process.wait()
+
+
+def launch(folder: Path, code: str, *options: str) -> subprocess.CompletedProcess[str]:
+    (folder / "count.py").write_text(code, encoding="utf-8")
+    command = [*LAUNCH, *options, "count.py"]
+    return subprocess.run(
+        command, cwd=folder, env=subprocess_env(), capture_output=True, encoding="utf-8", timeout=DEADLINE_S
+    )
+
+
+def total(folder: Path) -> float:
+    return float(np.frombuffer(saved_bits(folder / "runs/count"))[0])
+
+
+@pytest.mark.ci
+def test_the_bits_are_those_of_numpy_after_a_worker_the_server_and_the_launcher_were_killed(
+    start: Start, tmp_path: Path
+) -> None:
+    words = "--program", "--processes", "4", "--run", "run", "fit.py", str(tmp_path)
+    for step in (10, 20, 30):
+        (tmp_path / f"hold-{step}").touch()
+    launcher = start(*words)
+    until(lambda: len(held_processes(tmp_path, 10)) == 4, "step 10")
+    with ps.Client(f"@{tmp_path}/run/logs/server.address") as client:
+        assert client.checkpoint().version == 10
+    os.kill(held_processes(tmp_path, 10, rank=2)[0], signal.SIGKILL)
+    (tmp_path / "hold-10").unlink()
+
+    until(lambda: len(held_processes(tmp_path, 20)) == 4, "step 20")
+    [server] = [each for each in psutil.Process(launcher.pid).children() if "paramserver.server" in each.cmdline()]
+    server.kill()
+    (tmp_path / "hold-20").unlink()
+
+    until(lambda: len(held_processes(tmp_path, 30)) == 4, "step 30")
+    children = psutil.Process(launcher.pid).children()
+    launcher.kill()
+    until(lambda: all(map(has_ended, children)), "the end of all processes")
+    (tmp_path / "hold-30").unlink()
+    status = start(*words).wait(DEADLINE_S)
+
+    output = (tmp_path / "output").read_text(encoding="utf-8")
+    assert status == 0, output
+    assert saved_bits(tmp_path / "run") == plain_loop(4)
+    for rank in range(4):
+        assert f"rank {rank} of 4 has {plain_loop(4).hex()}\n" in output
+    assert "rank 2 was killed by signal 9; it is restarted" in output
+    assert "the steps are repeated from step 10" in output
+    assert "continuing at step 10" in output
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("orterun") and not shutil.which("prterun"), reason="needs Open MPI")
+def test_the_bits_are_those_of_numpy_under_mpirun(start: Start, tmp_path: Path) -> None:
+    mpirun = ["mpirun", "--allow-run-as-root", "--oversubscribe", "-n", "2"]
+    words = "--program", "--processes", "2", "--run", "run", "fit.py", str(tmp_path)
+    (tmp_path / "hold-10").touch()
+    launcher = start(*words, under=mpirun)
+    until(lambda: len(held_processes(tmp_path, 10)) == 4, "step 10")
+    os.kill(held_processes(tmp_path, 10, rank=3)[0], signal.SIGKILL)
+    (tmp_path / "hold-10").unlink()
+    assert launcher.wait(DEADLINE_S) == 0, (tmp_path / "output").read_text(encoding="utf-8")
+    assert saved_bits(tmp_path / "run") == plain_loop(4)
+
+
+@pytest.mark.long
+def test_tasks_of_srun_continue_after_the_first_was_killed(start: Start, tmp_path: Path) -> None:
+    def task(number: int) -> subprocess.Popen[bytes]:
+        words = "--program", "--run", "run", "fit.py", str(tmp_path)
+        return start(*words, SLURM_PROCID=str(number), SLURM_STEP_NUM_TASKS="3")
+
+    (tmp_path / "hold-10").touch()
+    first, *others = map(task, range(3))
+    until(lambda: len(held_processes(tmp_path, 10)) == 3, "step 10")
+    first.kill()
+    (tmp_path / "hold-10").unlink()
+    statuses = [each.wait(DEADLINE_S) for each in (task(0), *others)]
+    assert statuses == [0, 0, 0], (tmp_path / "output").read_text(encoding="utf-8")
+    assert saved_bits(tmp_path / "run") == plain_loop(3)
+
+
+@pytest.mark.long
+def test_tasks_with_different_arguments_are_refused(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "hold-10").touch()
+    words = "--program", "--run", "run", "fit.py", str(tmp_path)
+    tasks = [start(*words, RANK="0", WORLD_SIZE="2"), start(*words, "more", RANK="1", WORLD_SIZE="2")]
+    assert [each.wait(DEADLINE_S) for each in tasks] == [2, 1]
+    assert "task 1 of the launcher has other code" in (tmp_path / "output").read_text(encoding="utf-8")
+
+
+@pytest.mark.long
+def test_ctrl_c_saves_the_parameters_and_the_same_command_loses_no_step(start: Start, tmp_path: Path) -> None:
+    words = "--program", "--processes", "3", "--run", "run", "fit.py", str(tmp_path)
+    (tmp_path / "hold-10").touch()
+    launcher = start(*words)
+    until(lambda: len(held_processes(tmp_path, 10)) == 3, "step 10")
+    launcher.send_signal(signal.SIGINT)
+    assert launcher.wait(DEADLINE_S) == 130
+    result = json.loads((tmp_path / "run/result.json").read_bytes())
+    assert (result["status"], result["version"]) == ("interrupted", 10)
+    assert saved_bits(tmp_path / "run") != plain_loop(3)
+    (tmp_path / "hold-10").unlink()
+    assert start(*words).wait(DEADLINE_S) == 0
+    assert "continuing at step 10" in (tmp_path / "output").read_text(encoding="utf-8")
+    assert saved_bits(tmp_path / "run") == plain_loop(3)
+
+
+@pytest.mark.ci
+def test_an_edited_program_is_a_new_run_and_undoing_the_edit_brings_the_old_one_back(tmp_path: Path) -> None:
+    first = launch(tmp_path, COUNTING, "--program")
+    assert first.stderr.splitlines()[1:] == ["paramserver: θ of version 5 is in runs/count/theta.npz"]
+    assert total(tmp_path) == 5
+
+    edited = launch(tmp_path, COUNTING.replace("UNIT = 1.0", "UNIT = 2.0"), "--program")
+    assert "a new run begins, because count.py has changed" in edited.stderr
+    assert total(tmp_path) == 10
+
+    assert launch(tmp_path, "raise ValueError", "--program").returncode == 1
+    assert not [*(tmp_path / "runs/count").glob("theta.*")]
+
+    assert "this run has already ended" in launch(tmp_path, COUNTING, "--program").stderr
+    assert total(tmp_path) == 5
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ('steps=5, mode="async"', 10),
+        ('updates=7, mode="async"', 7),
+        ('steps=5, rank=None, workers=3, reduce="sum"', 15),
+        ('steps=5, name="mine"', 5),
+    ],
+)
+def test_other_modes_and_arguments(tmp_path: Path, settings: str, expected: int) -> None:
+    done = launch(tmp_path, COUNTING.replace("steps=5", settings), "--program", "--processes", "2")
+    assert done.returncode == 0, done.stderr
+    assert total(tmp_path) == expected
+
+
+@pytest.mark.long
+def test_tables_are_saved_with_the_parameters(tmp_path: Path) -> None:
+    code = COUNTING.replace('init={"w": 0.0}', 'tables={"t": ps.Table(1)}')
+    code = code.replace('{"w": -UNIT}', '{"t": ([server.rank], [[-2.0]])}')
+    done = launch(tmp_path, code, "--program", "--processes", "2")
+    assert done.returncode == 0, done.stderr
+    theta = load_file(tmp_path / "runs/count/theta.safetensors")
+    assert (theta["t.keys"].tolist(), theta["t.rows"].tolist()) == ([0, 1], [[5], [5]])
+
+
+def in_step_2(statement: str) -> str:
+    return COUNTING + f"        if step == 2 and server.rank == 1:\n            {statement}\n"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("code", "status", "told"),
+    [
+        (in_step_2("1 / 0"), 1, "[rank 1] Traceback"),
+        (in_step_2("sys.exit(7)"), 7, "rank 1 ended with exit status 7"),
+        (in_step_2("sys.exit()"), 1, "rank 1 has exited before the end of the job"),
+        (in_step_2("break"), 0, "rank 1 left its loop"),
+        ("import os; os.kill(os.getpid(), 9)", 137, "has had all its 2 restarts"),
+        ("print()", 2, "without calling ps.connect"),
+        (COUNTING * 2, 1, "ps.connect was called twice"),
+        (COUNTING.replace("init=", '"127.0.0.1:1", init='), 1, "leave out the address"),
+        (COUNTING.replace("init=", "rank=0, init="), 1, "has started this process as rank 1 of 2"),
+    ],
+    ids=["exception", "status", "exit", "break", "kills", "no connect", "twice", "address", "rank"],
+)
+def test_the_command_says_why_a_program_has_ended_early(tmp_path: Path, code: str, status: int, told: str) -> None:
+    done = launch(tmp_path, code, "--program", "--processes", "2", "--restarts", "2")
+    assert (done.returncode, told in done.stderr) == (status, True), done.stderr
+
+
+@pytest.mark.long
+def test_a_forgotten_option_is_named_and_costs_no_state(tmp_path: Path) -> None:
+    assert launch(tmp_path, COUNTING, "--program").returncode == 0
+    assert "Add --program" in launch(tmp_path, COUNTING, "--processes", "1").stderr
+    assert "this run has already ended" in launch(tmp_path, COUNTING, "--program").stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("option", [["--shards", "2"], ["--processes", "auto"], ["--server", "127.0.0.1:1"]])
+def test_options_of_other_files_are_refused(tmp_path: Path, option: list[str]) -> None:
+    done = launch(tmp_path, COUNTING, "--program", *option)
+    assert done.returncode == 2
+    assert f"{option[0]} " in done.stderr
+    assert "is not for a program" in done.stderr
