@@ -12,10 +12,10 @@ from unittest import mock
 
 import pytest
 
-from paramserver import Client
 from paramserver.client.project import with_project
 from paramserver.client.results import fetch_into_empty_folder
 from paramserver.client.script import script_job
+from paramserver.training.client import RunClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
 from paramserver.wire.errors import NotAllowed, RequestError
@@ -51,7 +51,7 @@ def content(folder: Path) -> dict[str, str]:
 
 def test_a_waiting_job_keeps_its_files_through_edits_and_a_restart(cluster: Cluster, job: Job) -> None:
     control = cluster.server("127.0.0.1:0", "--state", "state")
-    with Client(control.address, DEADLINE_S) as client:
+    with RunClient(control.address, DEADLINE_S) as client:
         client.submit(job, job_id="first")
         client.submit(job, job_id="second")
         write(job.folder, {"settings/net.yaml": "edited"})
@@ -91,7 +91,7 @@ def test_a_worker_runs_the_submitted_files_only_with_accept_code(cluster: Cluste
     write(job.folder, {".gitignore": "test.csv"})
     (base := cluster.folder / "base").mkdir()
     control = cluster.server("127.0.0.1:0", "--state", "state")
-    with Client(control.address) as client:
+    with RunClient(control.address) as client:
 
         def outcome(name: str, *options: str) -> str:
             train = "train", "project/job.toml", "--server", control.address, "--run", name, "--name", name, "--detach"
@@ -116,7 +116,7 @@ def test_data_that_stayed_is_found_in_the_base_or_explained(cluster: Cluster, jo
     many = {f"images/{number}": "" for number in range(300)}
     write(base, {"settings/x.npy": "here", "out/old": "", "rows.csv": "other", "stale.py": "", **many})
     script = with_project(script_job(str(job.folder / "model.py")))
-    with Client(address) as client:
+    with RunClient(address) as client:
         client.submit(script, job_id="job")
     folder, before = open_project(address, "job", script, base), content(base)
     assert content(folder) == FILES | {"settings/x.npy": "here", "out/old": ""}
@@ -132,7 +132,7 @@ def test_data_that_stayed_is_found_in_the_base_or_explained(cluster: Cluster, jo
 
 def test_written_files_outlast_an_interruption_and_come_back(cluster: Cluster, job: Job) -> None:
     address, base = cluster.server().address, cluster.folder / "none"
-    with Client(address) as client:
+    with RunClient(address) as client:
         client.submit(job, job_id="job", name="mine")
         folder = open_project(address, "job", job, base)
         other = open_project(address, "job", job, base)
@@ -166,7 +166,7 @@ def test_files_of_the_base_come_back_only_if_the_script_has_changed_them(
     write(base, {"large.pt": "x" * 100, "large.npy": "x" * 100, "results.log": "", "worker.log": "old"})
     monkeypatch.setattr(project, "MAX_PROJECT_BYTES", 50)
     written = {"large.pt": "trained", "results.log": "new"}
-    with Client(address) as client:
+    with RunClient(address) as client:
         client.submit(script, job_id="job")
         write(folder := open_project(address, "job", script, base), written)
         write(base, {"worker.log": "longer"})
@@ -187,7 +187,7 @@ def test_a_file_that_changes_during_the_upload_is_sent_again(
             write(folder, {"model.pt": "half and half"})
 
     monkeypatch.setattr(project, "stream_files", changing)
-    with Client(address) as client:
+    with RunClient(address) as client:
         client.submit(job, job_id="job")
         write(folder := open_project(address, "job", job, cluster.folder / "none"), {"model.pt": "half"})
         assert return_files(address, "job", folder) == ""
@@ -200,7 +200,7 @@ def test_a_finished_main_process_counts_only_for_the_same_project(cluster: Clust
 
     def attempt() -> Path:
         script = with_project(script_job(str(job.folder / "model.py")))
-        with Client(address) as client:
+        with RunClient(address) as client:
             client.submit(script, job_id="job")
             folder = open_project(address, "job", script, base)
             write(folder, {"best.pt": ""})
@@ -221,7 +221,7 @@ def test_returned_files_are_restored_only_for_the_same_project(cluster: Cluster,
 
     def attempt(files: dict[str, str]) -> dict[str, str]:
         sent = with_project(script)
-        with Client(address) as client:
+        with RunClient(address) as client:
             client.submit(sent, job_id="job")
             found = content(folder := open_project(address, "job", sent, base))
             # A worker without the main process has nothing to keep.
@@ -244,7 +244,7 @@ def test_a_worker_keeps_few_folders_and_needs_no_home(
     monkeypatch.setattr(tempfile, "tempdir", str(cluster.folder))
     monkeypatch.setattr(project, "KEPT_FOLDERS", 1)
     address, folders = cluster.server().address, []
-    with Client(address) as client:
+    with RunClient(address) as client:
         for name in "abcd":
             folders.append(open_project(address, client.submit(job, job_id=name), job, cluster.folder / "none"))
             write(folders[-1], {"best.pt": ""})
@@ -262,9 +262,9 @@ def test_only_the_owner_writes_files_and_workers_read_only_those_of_the_running_
     roles = {"alice": "member", "bob": "member", "lent": "worker"}
     keys = {name: service.AddKey(pb.AddKeyRequest(name=name, role=role)).key for name, role in roles.items()}
 
-    def client_of(name: str) -> Client:
+    def client_of(name: str) -> RunClient:
         monkeypatch.setenv("PARAMSERVER_KEY", keys[name])
-        return Client(address)
+        return RunClient(address)
 
     with client_of("alice") as client:
         client.submit(job, job_id="running")
@@ -287,7 +287,7 @@ def test_only_the_owner_writes_files_and_workers_read_only_those_of_the_running_
 
 def test_the_server_removes_the_files_of_old_jobs(cluster: Cluster, job: Job) -> None:
     address = cluster.server("127.0.0.1:0", "--state", "state", "--keep-jobs", "1").address
-    with Client(address) as client:
+    with RunClient(address) as client:
         for name in "abc":
             client.submit(job, job_id=name)
             client.stop()
@@ -304,6 +304,6 @@ def test_a_job_file_is_submitted_although_its_files_cannot_be_saved(
 ) -> None:
     address = cluster.server("127.0.0.1:0", "--state", "state").address
     (cluster.folder / "state/files").touch()
-    with Client(address) as client:
+    with RunClient(address) as client:
         assert client.status(client.submit(job)).state == "statistics"
     assert "the server cannot save the files of the job" in caplog.text

@@ -20,7 +20,7 @@ from paramserver.client.connection.updates import Update
 from paramserver.dashboard.diagnosis import diagnose
 from paramserver.dashboard.poller import Poller
 from paramserver.dashboard.web import MAX_UNAUTHENTICATED
-from paramserver.training.client import Client
+from paramserver.training.client import RunClient
 from paramserver.wire.errors import RequestError
 from paramserver.wire.transport.address import split_address
 from tests.support.dashboard.process import start_dashboard
@@ -48,7 +48,7 @@ def get(link: str, path: str = "", **headers: str) -> tuple[int, str]:
 
 def test_an_overview_has_only_what_was_asked_for(cluster: Cluster) -> None:
     control = cluster.server()
-    with Client(control.address, 40) as client:
+    with RunClient(control.address, 40) as client:
         assert not client.overview(5, 30)[1].job_id
         cluster.workers(control, "a")
         control.train(JOB)
@@ -107,7 +107,7 @@ def test_a_failed_job_keeps_its_curve_without_a_state_directory(cluster: Cluster
     cluster.workers(control, "a")
     control.submit(JOB | {"task": {"use": "linear_regression"}, "optimizer": {"name": "sgd", "learning_rate": 9}}, "x")
     assert control.finish().state == "failed"
-    with Client(control.address, 40) as client:
+    with RunClient(control.address, 40) as client:
         losses = [point.loss for update in client.watch() for point in update.points]
         control.train(JOB)
         assert client.curve("x", 300).losses == losses

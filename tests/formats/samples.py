@@ -16,6 +16,7 @@ import paramserver as ps
 from paramserver.server.storage.wal_reader import reach, segments
 from paramserver.snapshots.files import snapshot_files, tag_of
 from paramserver.tabular.models.linear import LogisticRegression
+from paramserver.training.client import RunClient
 from paramserver.training.results.result import Result
 from tests.support.command_line import run_cli
 from tests.support.processes.cluster import Cluster, Control, until
@@ -183,7 +184,7 @@ def write_server(folder: Path) -> dict[str, Any]:
     """Write the `state` of a server that is killed with finished, running and waiting jobs; return their results."""
     with server_on(folder / "state") as (cluster, control):
         add(control, "alice", "member")
-        with closing(ps.Client(control.address)) as client:
+        with closing(RunClient(control.address)) as client:
             client.submit(table_job(is_hashed=True), name="finished")
             list(client.watch())
             expected = {"finished": predictions(ps.load("finished", server=control.address))}
@@ -192,7 +193,7 @@ def write_server(folder: Path) -> dict[str, Any]:
         cluster.gate.hold(SNAPSHOT_STEP)
         control.submit(line_job("slow.py:Slow"), "running")
         control.when(lambda status: status.version == SNAPSHOT_STEP)
-        with closing(ps.Client(control.address)) as client:
+        with closing(RunClient(control.address)) as client:
             client.checkpoint()
             cluster.gate.hold(INTERRUPTED_STEP)
             control.when(lambda status: status.version == INTERRUPTED_STEP)

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.training.client import RunClient
 from paramserver.training.results.result import read_without_model
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.formats import samples
@@ -74,13 +75,13 @@ def test_a_script_continues_from_its_saved_state(project: Path) -> None:
 
 def test_a_server_keeps_its_finished_script() -> None:
     SCRIPT.copy()
-    with samples.server_on(Path("stored/state")) as (_, control), closing(ps.Client(control.address)) as client:
+    with samples.server_on(Path("stored/state")) as (_, control), closing(RunClient(control.address)) as client:
         assert [(job.name, job.state) for job in client.jobs()] == [("loop", "done")]
 
 
 def test_a_server_keeps_its_keys_and_results_and_continues_its_jobs() -> None:
     expected = SERVER.copy()
-    with samples.server_on(Path("stored/state")) as (cluster, control), closing(ps.Client(control.address)) as client:
+    with samples.server_on(Path("stored/state")) as (cluster, control), closing(RunClient(control.address)) as client:
         until(lambda: [job.state for job in client.jobs()] == ["done"] * 4, "the end of all jobs")
         assert f"version {samples.INTERRUPTED_STEP}" in cluster.logs()
         for job in ("running", "waiting"):

@@ -15,10 +15,10 @@ import grpc
 import psutil
 import pytest
 
-from paramserver import Client
 from paramserver.client.connection.backup import back_up
 from paramserver.server.jobs.durability.recovery import newest_common_version
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.training.client import RunClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotAllowed, ParamserverError, RequestError, Unreachable
@@ -74,7 +74,7 @@ def test_a_new_machine_gets_the_keys_the_queue_and_all_jobs(cluster: Cluster, mo
     revoke(control, "bob")
     write(cluster.folder / "project", FILES)
     job = job_in(cluster.folder / "project").with_all_set().in_folder(cluster.folder / "project")
-    with using(alice), Client(address, DEADLINE_S) as client:
+    with using(alice), RunClient(address, DEADLINE_S) as client:
         client.submit(job, job_id="returning")
         write(folder := open_project(address, "returning", job, cluster.folder / "none"), {"best.pt": "best"})
         return_files(address, "returning", folder)
@@ -89,16 +89,16 @@ def test_a_new_machine_gets_the_keys_the_queue_and_all_jobs(cluster: Cluster, mo
     cluster.gate.hold(5)
     control.submit(tables, "running")
     until(lambda: control.status().version == 5, "the middle of the job")
-    with using(alice), Client(address, DEADLINE_S) as client:
+    with using(alice), RunClient(address, DEADLINE_S) as client:
         for name in "cab":
             client.submit(job, name=name)
 
     def result(name: str) -> bytes:
-        with Client(address, DEADLINE_S) as client:
+        with RunClient(address, DEADLINE_S) as client:
             return b"".join(tensor.tobytes() for tensor in client.result(name)[1].values())
 
     def everything() -> list[Any]:
-        with Client(address, DEADLINE_S) as client:
+        with RunClient(address, DEADLINE_S) as client:
             jobs = [(each.job_id, each.name, each.key, each.state, each.steps) for each in client.jobs()]
             files = client.read_project("a"), client.read_results("returning", lambda returned: returned.summary)
             return [jobs, *files, [*client.output("finished").output], result("finished")]
@@ -112,7 +112,7 @@ def test_a_new_machine_gets_the_keys_the_queue_and_all_jobs(cluster: Cluster, mo
     assert everything() == before
     assert status_with(alice, address)[0] is grpc.StatusCode.OK
     assert "was revoked" in status_with(bob, address)[1]
-    with Client(address, DEADLINE_S) as client:
+    with RunClient(address, DEADLINE_S) as client:
         for name in "cab":
             client.follow(name)
             client.stop()

@@ -22,7 +22,7 @@ def test_the_log_names_who_submitted_changed_and_stopped_a_job(
     with Client(control.address) as alice, Client(control.address) as bob:
         monkeypatch.setenv("LOGNAME", "alice")
         job_id = alice.submit(endless)
-        assert alice.submit(endless, job_id) == job_id
+        assert alice.submit(endless, job_id=job_id) == job_id
         monkeypatch.setenv("LOGNAME", "bob")
         bob.follow(job_id)
         bob.set(mode="async")

@@ -286,7 +286,7 @@ def test_the_main_process_of_a_members_script_harms_only_that_script(team: tuple
 
 PROGRAM_CALLS = {
     method.rpartition("/")[2]: method for method in CALLS if re.search("(Program|Parameter)Service", method)
-}
+} | {"Read": "/paramserver.v1.ControlService/Pull"}
 PROGRAM_JOB = program_job({"w": (1,)}, {}, 1, True, {"dtype": "float64"})
 
 
@@ -300,7 +300,7 @@ def program_request(call: str, name: str) -> Any:
         "OpenProgram": pb.OpenProgramRequest(name=name, job_json=PROGRAM_JOB.to_json()),
         "PollProgram": pb.PollProgramRequest(job_id=name),
         "StopProgram": pb.StopProgramRequest(job_id=name),
-        "ReadProgram": pb.ReadProgramRequest(job_id=name, selection=pb.Selection(keys={"t": bytes(8)})),
+        "Read": pb.PullRequest(job_id=name, selection=pb.Selection(keys={"t": bytes(8)})),
     }[call]
 
 
@@ -311,7 +311,7 @@ def send_usual(member: Control, call: str, name: str) -> str:
 def end_program(admin: Control, member: Control, field: str) -> None:
     """Use the current job and stop it. Then pull its result, for which the next job would wait."""
     if job_id := admin.status().job_id:
-        for call in ("Push", "ReadProgram", "PollProgram"):
+        for call in ("Push", "Read", "PollProgram"):
             send_usual(member, call, job_id)
         stop(admin, job_id, field)
         send_usual(member, "Pull", job_id)
@@ -326,7 +326,7 @@ def test_a_member_who_pulls_and_pushes_harms_only_their_own_job(team: tuple[Cont
     for field, changed in chain([("", nameless.SerializeToString())], variants(nameless)):
         print(field)
         name = uuid.uuid4().hex
-        if call == "ReadProgram":
+        if call == "Read":
             connect(member.address, name, tables={"t": Table(2)}, workers=1, rank=0).close()
         elif call not in ("Create", "OpenProgram"):
             assert send_usual(member, "Create", name) == "OK"

@@ -16,11 +16,11 @@ import grpc
 import numpy as np
 import pytest
 
-from paramserver import Client
 from paramserver.client.script import script_job
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.snapshots.transfer import chunks
+from paramserver.training.client import RunClient
 from paramserver.training.runs.snapshot_copy import SnapshotCopier
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
@@ -186,7 +186,7 @@ def test_after_a_restore_an_admins_client_does_not_take_a_members_job_for_its_ow
     cluster.worker(admin, "w")
     data(cluster.folder)
     shutil.copytree(cluster.folder / "state", cluster.folder / "backup")
-    with Client(admin.address, DEADLINE_S) as client:
+    with RunClient(admin.address, DEADLINE_S) as client:
         client.submit(Job.from_dict(job(data__source="builtin:linear", train__steps=2)), job_id="lost")
         *_, last = client.watch()
         assert last.state == "done"
@@ -219,7 +219,7 @@ def test_an_admin_gets_a_members_result_only_by_name_and_is_told_whose_it_is(
         assert not (cluster.folder / out).exists()
         assert "belongs to the key alice" in export(out, "a")[1]
     assert (cluster.folder / "theta.npz").exists()
-    with Client(admin.address) as client:
+    with RunClient(admin.address) as client:
         with pytest.raises(NotAllowed):
             client.resume("a", settings=Job.from_dict(job(data__source="builtin:linear")))
         assert client.status("a").key == "alice"

@@ -35,7 +35,7 @@ METHODS = {
     method.name: f"/{service.full_name}/{method.name}"
     for service in (SERVICES["ParameterService"], SERVICES["ProgramService"])
     for method in service.methods
-}
+} | {"Read": "/paramserver.v1.ControlService/Pull"}
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def check_all_denied(control: Control, name: str, reason: str) -> None:
         "OpenProgram": [pb.OpenProgramRequest(name=name, finished_ok=True)],
         "PollProgram": [pb.PollProgramRequest(job_id=name)],
         "StopProgram": [pb.StopProgramRequest(job_id=name)],
-        "ReadProgram": [pb.ReadProgramRequest(job_id=name)],
+        "Read": [pb.PullRequest(job_id=name)],
     }
     for short, method in METHODS.items():
         for request in requests[short]:
@@ -176,7 +176,7 @@ def test_revoking_a_key_ends_its_pull_at_the_barrier(cluster: Cluster, admin: Co
 
 def test_stalled_calls_hold_up_only_their_own_key(cluster: Cluster, admin: Control) -> None:
     (alice, bob), ended, stalled = members(cluster, admin), threading.Event(), []
-    allowed = dict.fromkeys(("Create", "OpenProgram", "ReadProgram"), limits.MAX_OPEN_LARGE_CALLS)
+    allowed = dict.fromkeys(("Create", "OpenProgram", "Read"), limits.MAX_OPEN_LARGE_CALLS)
     try:
         for name, most in (allowed | {"Pull": limits.MAX_OPEN_CALLS["member"]}).items():
             method = alice.channel.stream_unary(METHODS[name])
@@ -224,7 +224,7 @@ def test_a_worker_key_is_told_no_job_name_and_no_command_that_it_may_not_run(clu
             (for_worker, "another job, because"),
             (ask(worker, "Pull", api.PullRequest(name="secre-ended")), "has no job"),
             (ask(worker, "Pull", api.PullRequest(name=waiting)), "waiting for its turn"),
-            (ask(worker, "ReadProgram", pb.ReadProgramRequest(job_id=waiting)), "waiting for its turn"),
+            (ask(worker, "Read", pb.PullRequest(job_id=waiting)), "waiting for its turn"),
             (ask(worker, "OpenProgram", pb.OpenProgramRequest(name=ended)), "has already ended"),
             (ask(worker, read_files, pb.ReadFilesRequest(job_id=ended)), "belongs to the key"),
             (ask(worker, read_files, pb.ReadFilesRequest(job_id="other")), "does not know"),

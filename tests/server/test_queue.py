@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.training.client import RunClient
 from tests.support.processes.cluster import DEADLINE_S, Array, Cluster, Control, until
 from tests.support.processes.servers import Servers
 from tests.support.security.named_keys import add, using
@@ -139,7 +140,7 @@ def test_a_member_can_see_but_neither_read_nor_change_the_job_of_another_key(tea
     with using(alice), ps.Client(team.address, DEADLINE_S) as client:
         ids = [client.submit(job, name=name) for name in ("running", "waiting")]
         until(lambda: is_held(client), "the first job to train")
-    with using(bob), ps.Client(team.address, DEADLINE_S) as client:
+    with using(bob), RunClient(team.address, DEADLINE_S) as client:
         for name in ("", *ids, "running", "waiting"):
             client.follow(name)
             calls = [client.stop, client.pull, client.checkpoint, partial(client.set, mode="async")]

@@ -210,13 +210,14 @@ def test_local_processes_accept_only_their_own_key(
             assert [*client.watch()][-1].status.state == "done"
             client.pull()
         # Another client has at most the user's key.
-        use_key_for(cluster.address, "")
-        with Client(cluster.address) as stranger, pytest.raises(RequestError, match=r"a different key|with its key"):
+        address = cluster.servers[0]
+        use_key_for(address, "")
+        with Client(address) as stranger, pytest.raises(RequestError, match=r"a different key|with its key"):
             stranger.status()
         # The user's other programs find the key beside the address.
         with Client(f"@{tmp_path}/{'server' if servers == 1 else 'server-0'}.address") as owner:
             assert owner.status().state == "done"
-    assert own_key(cluster.address) == own_key()
+    assert own_key(address) == own_key()
     assert not [*tmp_path.glob("*.key")]
 
 

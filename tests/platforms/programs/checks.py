@@ -122,7 +122,7 @@ def killed_parent():
 
     with LocalCluster(0) as cluster, ps.Client(cluster.address) as client:
         job = script_job("sleep.py")
-        own = client.submit(job, job_id=script_job_id(job, cluster.address)), job
+        own = client.submit(job, job_id=script_job_id(job, client.address)), job
         options = WorkerOptions(cluster.address, "own", str(Path.cwd()), is_unrestricted=True)
         WorkerSupervisor(options, job=own, key=cluster.key).__enter__()
         until(pids)

@@ -793,7 +793,9 @@ class EngineMachine(RuleBasedStateMachine):
             return
         assert waits
         for wait in waits:
-            assert str(wait.shard) in wait.reason or "θ" in wait.reason
+            # Until the first worker joins, one reason stands for all shards.
+            is_for_all = not self.engine.workers and wait.reason.startswith("the job waits for a worker to join")
+            assert is_for_all or str(wait.shard) in wait.reason or "θ" in wait.reason
             assert wait.since_s >= 0
             assert wait.worker in ("", *self.model.usable())
         if any(self.engine.workers[w].shards for w in self.model.usable()):

@@ -21,7 +21,7 @@ def test_a_failure_counts_only_once_the_server_has_accepted_the_process(monkeypa
     answers = iter([running, failed("earlier"), running, running])
     stub = SimpleNamespace(Report=lambda *_, **__: next(answers, failed("now")))
     client = Mock(address="127.0.0.1:1")
-    monkeypatch.setattr(self_submitted_job, "ControlClient", lambda *_: client)
+    monkeypatch.setattr(self_submitted_job, "InternalClient", lambda *_: client)
     monkeypatch.setattr(self_submitted_job, "WorkerServiceStub", lambda _: stub)
     monkeypatch.setattr(self_submitted_job, "script_job_id", lambda *_: "j")
     monkeypatch.setattr(self_submitted_job, "_REPORT_INTERVAL_S", 0.001)

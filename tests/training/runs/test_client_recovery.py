@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from paramserver import Client, DataError, RequestError, train
+from paramserver.training.client import RunClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.states import to_enum
@@ -70,7 +71,7 @@ def test_a_long_outage_says_how_to_resume_and_the_run_resumes(
     control: tuple[Any, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service, address = control
-    monkeypatch.setattr("paramserver.training.train_call.Client", lambda address: Client(address, timeout_s=0.2))
+    monkeypatch.setattr("paramserver.training.train_call.RunClient", lambda address: RunClient(address, timeout_s=0.2))
     monkeypatch.setattr(Client, "absent_s", 0.5)
     run, job = tmp_path / "run", make_job()
     # The job has not made a step yet.

@@ -128,7 +128,7 @@ def test_a_client_whose_job_was_replaced_gets_its_result_and_controls_no_other_j
         theta, version = first.pull()
         assert theta.keys() == stranger.pull()[0].keys()
         theirs = second.submit(job(0.2, steps=10**9))
-        assert first.submit(job(0.1), ours) == ours
+        assert first.submit(job(0.1), job_id=ours) == ours
         assert [point for update in first.watch() for point in update.points] == points
         again, version_again = first.pull()
         assert (theta_sha256(again), version_again) == (theta_sha256(theta), version)

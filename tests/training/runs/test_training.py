@@ -30,6 +30,7 @@ from paramserver.client.connection.updates import Point
 from paramserver.lab.demo import show
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.system.signals import Terminated
+from paramserver.training.client import RunClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.states import to_enum
@@ -83,9 +84,9 @@ def test_train_matches_gradient_descent_in_one_process(tmp_path: Path, monkeypat
     joined: list[int] = []
     submit = Client.submit
 
-    def submit_and_note(self: Client, *job: Any) -> Any:
+    def submit_and_note(self: Client, job: Any, **options: Any) -> Any:
         joined.append(len(self.status().workers))
-        return submit(self, *job)
+        return submit(self, job, **options)
 
     monkeypatch.setattr(Client, "submit", submit_and_note)
     result = train(changed(), workers=2, run=tmp_path / "run", progress=updates.append)
@@ -224,7 +225,7 @@ def train_until_stopped(address: str, run: Path) -> Any:
 
         def stop_once(update: Update) -> None:
             if update.points and not stopped:
-                stopped.append(other.stop("enough"))
+                stopped.append(other.stop(reason="enough"))
 
         return train(changed(train={"steps": 100_000_000}), server=address, run=run, progress=stop_once)
 
@@ -437,7 +438,7 @@ def test_the_history_is_kept_if_the_server_never_returns(
         context.abort(grpc.StatusCode.UNAVAILABLE, "gone")
 
     service.script.update(Submit=[lambda request, _: pb.SubmitResponse(job_id=request.job_id)], Watch=[breaks, gone])
-    monkeypatch.setattr("paramserver.training.train_call.Client", lambda address: Client(address, timeout_s=20))
+    monkeypatch.setattr("paramserver.training.train_call.RunClient", lambda address: RunClient(address, timeout_s=20))
     monkeypatch.setattr(Client, "absent_s", 0.5)
     with pytest.raises(Unreachable, match=r"within 0\.5 s"):
         train(changed(data={"test": ""}), server=address, run=tmp_path / "run")
