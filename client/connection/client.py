@@ -353,6 +353,8 @@ class ControlClient:
     def watch(self, job: str = "", *, check: Callable[[], None] | None = None) -> Iterator[Update]:
         """Yield the progress of a job from its time in the queue to its end. The last update has the final state.
 
+        A job that fails raises no error here: the last update has the state "failed", and `status.reason` says why.
+
         Every point of the history is yielded once and in order, even if the server restarts.
 
         Args:

@@ -102,7 +102,8 @@ class Update:
 
     def __repr__(self) -> str:
         loss = "" if self.loss is None else f", {name_of_loss(self.status.is_loss_recent)} {self.loss:.6g}"
-        return f"Update({self.state}, step {self.step} of {self.total_steps or '?'}{loss})"
+        why = f": {self.status.reason}" if self.state == "failed" else ""
+        return f"Update({self.state}, step {self.step} of {self.total_steps or '?'}{loss}{why})"
 
 
 def as_update(

@@ -35,6 +35,8 @@ async def capture(controller: Controller, best: bool = False, selection: pb.Sele
     def copy() -> tuple[pb.Layout, Frozen]:
         store = controller.store
         if store is None or controller.pending.uninitialised:
+            if engine.ended:
+                raise NotReady(f"the job has ended before it had parameters ({engine.phase}: {engine.reason})")
             raise NotReady("the parameters are not initialised yet")
         if not store.is_whole:
             raise NotReady(f"the job has failed, and its parameters may be incomplete: {engine.reason}")

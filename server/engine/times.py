@@ -60,6 +60,6 @@ def bottleneck(job: Job, recent: Mapping[str, Seconds]) -> str:
         if job.is_script or job.program is not None:
             remedy = "Larger batches or a faster network"
         return f"transfer: workers send and receive for up to {transfer:.0%} of the time. {remedy} would help"
-    # A program has a fixed number of workers, and so has a job with sites unless it gets more shards.
+    # More workers cannot help a program, whose number is fixed. A job with sites would first need more shards.
     remedy = "Faster workers" if job.program is not None or job.data.sites else "More or faster workers"
     return f"computing: it takes {computing:.0%} of the slowest worker's time. {remedy} would help"

@@ -265,7 +265,7 @@ class JobManager(WorkerHost):
     async def find(self, job_id: str) -> AnyJob:
         """Return a job as `current_job` does, or an earlier one with its last parameters.
 
-        The errors about a listed job contain no names of jobs, because keys that may not list jobs get them too.
+        Errors about a job in the list never contain job names, because they also reach keys that may not list jobs.
 
         Raises:
             JobFailed: if the server does not have that job, or no longer has its parameters.

@@ -23,6 +23,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import Busy, JobError, NotReady, ParamserverError, RequestError, StateError, Unreachable
 from paramserver.wire.job.identity import why_cannot_continue
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Cause
 from paramserver.wire.limits import MAX_TEXT_CHARS
 
 log = logging.getLogger(__name__)
@@ -391,20 +392,18 @@ class JobQueue:
                     await self._end_waiting(record, JobOutcome("stopped", _why_stopped(reason, caller, record)), caller)
                     return 0
         controller = self._current(job_id) if job_id else self._manager.controller
-        if (
-            controller is None
-            or controller.engine.ended
-            or (record := self._job_list.check_access(controller.job_id, caller.key)) is None
-        ):
+        if controller is None or (record := self._job_list.check_access(controller.job_id, caller.key)) is None:
             raise NotReady("no job is running")
-        return await self.stop_running(controller, record, reason, caller, interrupt)
+        if (engine := controller.engine).ended:
+            raise NotReady(f"job {record.name} {JobOutcome(engine.phase, engine.reason, cause=engine.cause)}")
+        return await self.stop_running(controller, record, reason, caller, "interrupt" if interrupt else "request")
 
     async def stop_running(
-        self, controller: RunningJob, record: JobRecord, reason: str, caller: Caller, interrupt: bool = False
+        self, controller: RunningJob, record: JobRecord, reason: str, caller: Caller, cause: Cause
     ) -> int:
         """End the running job for a caller who may do so, and return the version of its parameters."""
         log_event("job_stopped", record, "was stopped", caller)
-        controller.feed(ev.StopRequested(_why_stopped(reason, caller, record), "interrupt" if interrupt else "request"))
+        controller.feed(ev.StopRequested(_why_stopped(reason, caller, record), cause))
         await controller.inbox.until_handled()
         self._manager.on_job_changed()
         return controller.engine.version

@@ -251,7 +251,7 @@ class ControlService(rpc.ControlServiceServicer):
             controller = await self._job_to_read(context, request.job_id)
             selection = request.selection if request.HasField("selection") else None
             if selection is not None and request.best:
-                raise RequestError("rows cannot be combined with best: read the current rows, or all of the best θ")
+                raise RequestError("rows cannot be combined with best=True: leave out one of them")
             async with aclosing(stream_parameters(self._jobs, controller, request.best, selection)) as chunks:
                 async for chunk in chunks:
                     yield chunk

@@ -118,6 +118,62 @@ def test_the_bits_are_those_of_numpy_under_mpirun(start: Start, tmp_path: Path) 
 
 
 @pytest.mark.long
+@pytest.mark.skipif(not shutil.which("orterun") and not shutil.which("prterun"), reason="needs Open MPI")
+def test_ctrl_c_under_mpirun_saves_the_parameters(start: Start, tmp_path: Path) -> None:
+    # By default, mpirun leaves only one second for that, which a busy machine may miss.
+    mpirun = ["mpirun", "--allow-run-as-root", "--oversubscribe", "--mca", "odls_base_sigkill_timeout", "4", "-n", "3"]
+    (tmp_path / "hold-10").touch()
+    launcher = start("--program", "--run", "run", "fit.py", str(tmp_path), under=mpirun)
+    until(lambda: len(held_processes(tmp_path, 10)) == 3, "step 10")
+    launcher.send_signal(signal.SIGINT)
+    launcher.wait(DEADLINE_S)
+    assert json.loads((tmp_path / "run/result.json").read_bytes())["version"] == 10
+
+
+@pytest.mark.long
+def test_a_run_that_was_stopped_from_outside_continues(start: Start, tmp_path: Path) -> None:
+    words = "--program", "--processes", "3", "--run", "run", "fit.py", str(tmp_path)
+    (tmp_path / "hold-10").touch()
+    launcher = start(*words)
+    until(lambda: len(held_processes(tmp_path, 10)) == 3, "step 10")
+    with ps.Client(f"@{tmp_path}/run/logs/server.address") as client:
+        assert client.stop() == 10
+    (tmp_path / "hold-10").unlink()
+    assert launcher.wait(DEADLINE_S) == start(*words).wait(DEADLINE_S) == 0
+    assert saved_bits(tmp_path / "run") == plain_loop(3)
+
+
+@pytest.mark.long
+def test_a_run_that_has_stopped_itself_stays_as_it_is(tmp_path: Path) -> None:
+    code = COUNTING + "        if step == 2:\n            server.stop()\n"
+    assert len(launch(tmp_path, code, "--program").stderr.splitlines()) == 2
+    assert "this run has already ended" in launch(tmp_path, code, "--program").stderr
+    assert total(tmp_path) == 3
+
+
+@pytest.mark.long
+def test_a_rank_is_not_restarted_with_edited_code(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "hold-10").touch()
+    launcher = start("--program", "--processes", "3", "fit.py", str(tmp_path))
+    until(lambda: len(held_processes(tmp_path, 10)) == 3, "step 10")
+    (tmp_path / "fit.py").write_text(PROGRAM.replace("[1, 2, 3]", "[4, 5, 6]"), encoding="utf-8")
+    os.kill(held_processes(tmp_path, 10, rank=1)[0], signal.SIGKILL)
+    assert launcher.wait(DEADLINE_S) == 1
+    assert "fit.py has changed" in (tmp_path / "output").read_text(encoding="utf-8")
+
+
+@pytest.mark.long
+def test_an_edited_module_on_a_changed_path_does_not_get_the_old_result(tmp_path: Path) -> None:
+    code = COUNTING.replace("UNIT = 1.0", "sys.path.insert(0, 'lib'); from units import UNIT")
+    (tmp_path / "lib").mkdir()
+    (tmp_path / "lib/units.py").write_text("UNIT = 1.0", encoding="utf-8")
+    assert launch(tmp_path, code, "--program").returncode == 0
+    (tmp_path / "lib/units.py").write_text("UNIT = 20.0", encoding="utf-8")
+    edited = launch(tmp_path, code, "--program")
+    assert (edited.returncode, "the module units has changed" in edited.stderr) == (1, True)
+
+
+@pytest.mark.long
 def test_tasks_of_srun_continue_after_the_first_was_killed(start: Start, tmp_path: Path) -> None:
     def task(number: int) -> subprocess.Popen[bytes]:
         words = "--program", "--run", "run", "fit.py", str(tmp_path)
@@ -139,7 +195,7 @@ def test_tasks_with_different_arguments_are_refused(start: Start, tmp_path: Path
     words = "--program", "--run", "run", "fit.py", str(tmp_path)
     tasks = [start(*words, RANK="0", WORLD_SIZE="2"), start(*words, "more", RANK="1", WORLD_SIZE="2")]
     assert [each.wait(DEADLINE_S) for each in tasks] == [2, 1]
-    assert "task 1 of the launcher has other code" in (tmp_path / "output").read_text(encoding="utf-8")
+    assert "task 1 of the launcher differs from task 0" in (tmp_path / "output").read_text(encoding="utf-8")
 
 
 @pytest.mark.long
@@ -213,6 +269,7 @@ def in_step_2(statement: str) -> str:
         (in_step_2("1 / 0"), 1, "[rank 1] Traceback"),
         (in_step_2("sys.exit(7)"), 7, "rank 1 ended with exit status 7"),
         (in_step_2("sys.exit()"), 1, "rank 1 has exited before the end of the job"),
+        (COUNTING.replace("init=", "rank=None, init=") + "        sys.exit()", 0, "but the job has not ended"),
         (in_step_2("break"), 0, "rank 1 left its loop"),
         ("import os; os.kill(os.getpid(), 9)", 137, "has had all its 2 restarts"),
         ("print()", 2, "without calling ps.connect"),
@@ -220,7 +277,7 @@ def in_step_2(statement: str) -> str:
         (COUNTING.replace("init=", '"127.0.0.1:1", init='), 1, "leave out the address"),
         (COUNTING.replace("init=", "rank=0, init="), 1, "has started this process as rank 1 of 2"),
     ],
-    ids=["exception", "status", "exit", "break", "kills", "no connect", "twice", "address", "rank"],
+    ids=["exception", "status", "exit", "no ranks", "break", "kills", "no connect", "twice", "address", "rank"],
 )
 def test_the_command_says_why_a_program_has_ended_early(tmp_path: Path, code: str, status: int, told: str) -> None:
     done = launch(tmp_path, code, "--program", "--processes", "2", "--restarts", "2")

@@ -144,8 +144,8 @@ def test_a_member_can_see_but_neither_read_nor_change_the_job_of_another_key(tea
         for name in ("", *ids, "running", "waiting"):
             client.follow(name)
             calls = [client.stop, client.pull, client.checkpoint, partial(client.set, mode="async")]
-            calls += [partial(client.resume, None, name), partial(client.resume, job, name)] if name else []
-            calls += [partial(client.submit, job, name)] if name in ids else []
+            calls += [partial(client.resume, name), partial(client.resume, name, settings=job)] if name else []
+            calls += [partial(client.submit, job, job_id=name)] if name in ids else []
             for action in calls:
                 with pytest.raises(ps.NotAllowed, match="belongs to the key alice, and yours is bob"):
                     action()

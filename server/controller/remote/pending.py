@@ -121,7 +121,7 @@ class PendingTensors:
                 bad = report.bad
                 if bad.shard < len(self._engine.shards):
                     self._forget(bad.shard, self._engine.shards[bad.shard].term, bad.step)
-                # Followers do not learn of the version with which a line search ends, so they take it for an error.
+                # Followers are not told a line search's final version, so they wrongly report it as an error.
                 if not has_settled(self._engine):
                     self._feed(ev.Misbehaved(bad.worker, bad.shard, bad.step, f"{remote.name}: {bad.reason}"))
             case "broken":

@@ -68,7 +68,7 @@ class ProgramJobs:
             record = self.record_of(name, caller.key)
             saved = await self._settings_of(record)
             if job is not None:
-                job = _keeping_snapshots(saved, job)
+                job = _keeping_snapshots(saved, _keeping_versions(saved, job))
             if job is not None and job != saved and self._should_continue_as(record, saved, job, caller):
                 await self._jobs.until_free()
                 await self._resume(record, job, caller)
@@ -260,9 +260,8 @@ class ProgramJobs:
         other = f"job {record.name}" if key.may_list_jobs else "another job"
         text = f"{other}, because the server runs one job at a time."
         if controller.job.program is not None and not self._jobs.programs.has_streams(record.job_id):
-            text += (
-                f" That job is paused after {self._jobs.programs.abandon_timeout_s(controller):g} s without a worker."
-            )
+            timeout_s = self._jobs.programs.abandon_timeout_s(controller)
+            text += f" That job will be paused after {timeout_s:g} s without a worker."
         if key.controls(record.key):
             text += f" To end it now: paramserver stop {shlex.quote(record.name)}"
         return text
@@ -278,7 +277,7 @@ class ProgramJobs:
         if controller is not None and (leaving_rank is None or self._jobs.programs.depart(controller, leaving_rank)):
             record = self._jobs.job_list.get(job_id)
             assert record is not None
-            await self._jobs.queue.stop_running(controller, record, reason, caller)
+            await self._jobs.queue.stop_running(controller, record, reason, caller, "program")
         return self._end_of(job_id) is not None
 
 
@@ -287,6 +286,12 @@ def _keeping_snapshots(saved: Job, job: Job) -> Job:
     if job.server.durability != "none":
         return job
     return job.model_copy(update={"server": job.server.model_copy(update={"durability": saved.server.durability})})
+
+
+def _keeping_versions(saved: Job, job: Job) -> Job:
+    """Return the job with the saved versions of its code, unless one has changed. Ranks may import other files."""
+    has_changed = any(saved.versions.get(name, version) != version for name, version in job.versions.items())
+    return job if has_changed else job.model_copy(update={"versions": saved.versions})
 
 
 def _length(job: Job) -> int:

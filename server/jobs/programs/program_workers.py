@@ -18,7 +18,7 @@ from paramserver.wire.errors import Busy, Unreachable
 #: A program's job is paused for a waiting job after this many seconds without a worker.
 PAUSE_TIMEOUT_S = 5.0
 
-#: Replaces `PAUSE_TIMEOUT_S` if the workers may only seem to have left, or if a pause would lose the job's progress.
+#: Replaces `PAUSE_TIMEOUT_S` if the workers may still be running, or if a pause would lose the job's progress.
 ABANDON_TIMEOUT_S = 60.0
 
 #: After the end of a job, its workers have this many seconds to read the result before the next job may start.

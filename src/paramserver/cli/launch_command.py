@@ -66,7 +66,7 @@ def launch(
         int, typer.Option(min=0, metavar="N", help="Scripts: parts of a batch.", show_default="one for each process")
     ] = 0,
     threads: Annotated[
-        int, typer.Option(min=1, metavar="N", help="Scripts, programs: threads of each process. They change the bits.")
+        int, typer.Option(min=1, metavar="N", help="Scripts, programs: threads per process. Affects rounding.")
     ] = 1,
     continue_from: Annotated[str, _option("ID", "Scripts: continue from this earlier run, although it differs.")] = "",
     hang_limit: Annotated[
@@ -107,7 +107,7 @@ def launch(
         _refuse(script_options | {"--program": program}, "is not for a job file")
     elif program:
         _refuse(script_options | job_file_options | {"--threads": False}, "is not for a program")
-        _refuse({"--processes auto": processes == "auto"}, "is not for a program, whose ranks divide its data")
+        _refuse({"--processes auto": processes == "auto"}, "is not for a program: give the number of ranks")
         _refuse({"--server": server}, "is not for a program: for a running server, start each rank with `python`")
     else:
         _refuse(job_file_options, "is not for a script")

@@ -1,7 +1,7 @@
-"""Runs a rank on each of several hosts, over the system's `ssh`. On a host, this module is the main one.
+"""Runs a rank on each of several hosts, over the system's `ssh`. Each host runs this module as `__main__`.
 
-The leader writes one line to its standard input, with the key. The rank ends when that input is closed, so it
-cannot outlive the leader. The output of a user's program comes back as lines of JSON on the standard output.
+The leader writes one line, with the key, to the rank's standard input. The rank ends when that input is closed, so it
+cannot outlive the leader. The rank sends the output of a user's program back as JSON lines on its standard output.
 """
 
 from __future__ import annotations
@@ -123,7 +123,9 @@ def start_hosts(
     restarts: int,
     program: Program | None = None,
 ) -> None:
-    """Run a rank on each host until the leader ends, and wait until all have reported. A `program` has its archive.
+    """Run a rank on each host until the leader ends, and wait until all have reported.
+
+    A `program` must include its project archive.
 
     Raises:
         RequestError: if a host cannot be used.
@@ -156,7 +158,8 @@ def start_hosts(
         usable = [supervisor.keep_running(host) for host in hosts]
         if leader.needs_all_ranks and not all(usable):
             lost = hosts[usable.index(False)]
-            raise JobFailed(f"{lost.exit_report()}\nNo other host can take over its ranks; the same command continues")
+            advice = "No other host can take over its ranks. Run the same command again to continue"
+            raise JobFailed(f"{lost.exit_report()}\n{advice}")
         if not any(usable):
             raise JobFailed("\n".join(["no host is left:", *(host.exit_report() for host in hosts)]))
 
@@ -177,7 +180,7 @@ def _program_of(setup: dict[str, Any]) -> Iterator[ProgramProcesses | None]:
     """Yield the processes of the program that the leader has sent; None if there is none.
 
     The program runs in the host's own folder if that has the same code, and all other files of the project. Otherwise
-    it runs in a copy. In both cases, a host's own data comes before the files that were sent.
+    it runs in a copy. In both cases, the host's own data files take precedence over those that were sent.
     """
     if (sent := setup.get("program")) is None:
         yield None

@@ -22,6 +22,7 @@ from paramserver.pull_push.environment import (
     chosen_share,
     is_launched,
     note_connected,
+    with_code_versions,
 )
 from paramserver.pull_push.forks import allow_forks
 from paramserver.pull_push.session_thread import SessionThread
@@ -58,8 +59,9 @@ def connect(
     All workers pass the same arguments, apart from `rank`. They may start in any order, and before the server.
     Without `init` and `tables`, a worker only joins, and needs no other settings. docs/pull-push.md is the tutorial.
 
-    Under `paramserver launch --program`, leave out `address`, `name`, `rank` and `workers`. Their defaults are the
-    variables PARAMSERVER_SERVER (or else 127.0.0.1:50051), PARAMSERVER_NAME, PARAMSERVER_RANK and PARAMSERVER_WORKERS.
+    Under `paramserver launch --program`, leave out `address`, `name`, `rank` and `workers`. They default to the
+    environment variables PARAMSERVER_SERVER, PARAMSERVER_NAME, PARAMSERVER_RANK and PARAMSERVER_WORKERS. If
+    PARAMSERVER_SERVER is not set, the address is 127.0.0.1:50051.
 
     Example:
         >>> import numpy as np
@@ -133,7 +135,7 @@ def connect(
 
 def _open(calls: Calls, name: str, requested: Job, finished_ok: bool) -> tuple[str, Job]:
     """Create or join a job, and return its id and its settings. Warn if it keeps other operational settings."""
-    job_id, job = calls.open(name, requested, finished_ok)
+    job_id, job = calls.open(name, with_code_versions(requested), finished_ok)
     for key in KEYS:
         if key.declared.changes is OPERATION and (value := job.value_of(key)) != requested.value_of(key):
             why = "to change it, its owner must connect while no other worker is connected"

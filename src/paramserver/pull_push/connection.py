@@ -262,7 +262,7 @@ class Connection:
     def _stop(self, reason: str, leaving_rank: int | None) -> None:
         if self._source.end is None and (lost := self._describe_lost_pushes(self._calls.running_clocks(self._job_id))):
             raise JobFailed(f"the server has lost {lost} in a crash, so the job is not stopped: run this worker again")
-        self._source.stop_and_wait(lambda: self._calls.stop(self._job_id, reason, leaving_rank))
+        self._source.stop_and_wait(lambda: self._calls.stop(self._job_id, reason, leaving_rank), leaving_rank is None)
         # Drop any push that the rest of the loop body still makes.
         self._is_obsolete = True
 

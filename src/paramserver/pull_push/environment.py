@@ -1,10 +1,15 @@
-"""The arguments of `connect` that `paramserver launch --program`, or the user, can give in environment variables."""
+"""The arguments of `connect` that come from environment variables, and its rules under `paramserver launch`."""
 
 from __future__ import annotations
 
 import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from types import ModuleType
 from typing import Any
 
+from paramserver.models.loading.import_path import digest_of, is_installed
 from paramserver.wire.child_process import (
     JOB_NAME_VARIABLE,
     JOB_VARIABLE,
@@ -15,6 +20,7 @@ from paramserver.wire.child_process import (
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.keywords import to_job_value
 from paramserver.wire.job.names import check_job_name
+from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.address import DEFAULT_SERVER, SERVER_VARIABLE, Server
 
 _LAUNCH_ADVICE = "or start this program with `paramserver launch --program --processes N FILE`"
@@ -45,8 +51,8 @@ def check_may_connect(address: Server | None) -> None:
     if _has_connected:
         # A second call would find the finished job of the first, and return its result without training.
         raise RequestError(
-            "ps.connect was called twice, but `paramserver launch` runs one job. Launch each job by itself: other "
-            "arguments of the program make another run"
+            "ps.connect was called twice, but `paramserver launch` runs only one job. Launch each job separately: "
+            "different command-line arguments start a separate run"
         )
 
 
@@ -54,6 +60,26 @@ def note_connected() -> None:
     """Record that this process has joined a job."""
     global _has_connected
     _has_connected = is_launched()
+
+
+def with_code_versions(job: Job) -> Job:
+    """Return the job of a launched program with the versions of the user's modules that this process has loaded.
+
+    The server then refuses a process with other code. `launch` itself cannot see modules that are found through a
+    changed `sys.path`, nor a file that is edited before a killed process is restarted.
+    """
+    if not is_launched():
+        return job
+    versions = {}
+    for module in [*sys.modules.values()]:
+        # Use `vars`, because `getattr` would load the lazy modules of some libraries.
+        path = vars(module).get("__file__") if isinstance(module, ModuleType) else None
+        if not isinstance(path, str) or not path.endswith(".py") or is_installed(Path(path)):
+            continue
+        name = Path(path).name if module.__name__ == "__main__" else f"the module {module.__name__}"
+        with suppress(OSError):
+            versions[name] = digest_of(Path(path).read_bytes())
+    return job.model_copy(update={"versions": versions})
 
 
 def chosen_address(address: Server | None) -> Server:

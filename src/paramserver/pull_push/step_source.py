@@ -72,6 +72,8 @@ class StepSource:
         #: The server's answer to the last push; None if none has arrived.
         self._outcome: pb.Acknowledged | pb.Refusal | None = None
         self._refusal_count = 0
+        #: Whether the program has called `stop`, so that the stop is no news to its user.
+        self._has_stopped = False
 
     @property
     def has_ended_by_rule(self) -> bool:
@@ -152,9 +154,10 @@ class StepSource:
         last = max(self._step_number(each) for each in lost)
         return f"the push of step {last}" if first == last else f"the pushes of steps {first} to {last}"
 
-    def stop_and_wait(self, stop: Callable[[], bool]) -> None:
+    def stop_and_wait(self, stop: Callable[[], bool], is_deliberate: bool) -> None:
         """Call `stop` until the final state is saved, since a crash can undo a stop. Give up on a False result."""
         began = time.monotonic()
+        self._has_stopped = is_deliberate
         while self.end is None and stop():
             self._poll(began)
             if self.end is None:
@@ -273,7 +276,7 @@ class StepSource:
         self._unconfirmed_push = None
         if not self.has_ended_by_rule and (lost := self.describe_lost_pushes(end.clock)):
             self.warn(f"the job has ended without {lost}: {end.reason}")
-        elif end.state == pb.JOB_STATE_STOPPED:
+        elif end.state == pb.JOB_STATE_STOPPED and not self._has_stopped:
             self.warn(f"the job is stopped: {end.reason}")
 
 

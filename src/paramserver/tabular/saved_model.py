@@ -70,7 +70,7 @@ def read_description(folder: Path) -> tuple[Job, Encoding]:
         job = Job.from_json((folder / JOB_FILE).read_text(encoding="utf-8"))
         if job.is_script:
             raise RequestError(
-                f"{folder} has the run of a script or a program, which has no model that paramserver could apply. A "
+                f"{folder} contains the run of a script or a program, so it has no model that paramserver can load. A "
                 f"program's parameters are in {THETA_FILE} and theta.npz"
             )
         stats = ParseDict(json.loads((folder / DATA_FILE).read_text(encoding="utf-8"))["stats"], pb.DatasetStats())

@@ -39,9 +39,9 @@ class Client(ControlClient):
     Once the server has answered, or after `follow`, the calls `watch`, `pull` and `timeline` wait up to `absent_s`
     seconds, so that the server's machine can reboot. They log why they are waiting.
 
-    The server runs one job at a time, and the others wait in order. The first argument of a call is the name or the id
-    of a job. Without it, the call refers to the job that this client has last submitted, resumed or named with
-    `follow`, or else to the server's current job. Only `status` always defaults to the current job.
+    The server runs one job at a time, and the others wait in order. Most calls take a job's name or id first. By
+    default, they use the job that this client last submitted, resumed or passed to `follow`, or else the server's
+    current job. `status` is the exception: it always defaults to the server's current job.
 
     Attributes:
         absent_s: seconds to wait for a server that is known to exist; 10 minutes unless you set it.
@@ -84,8 +84,8 @@ class Client(ControlClient):
     ) -> tuple[dict[str, Array], int]:
         """Return the parameters of a job or a program by name, and their version. You can call this during training.
 
-        `rows` has integer keys of any shape, by the name of their table. Only these rows are then sent, and the result
-        has an array of the shape `(*keys.shape, dim)` for each of these tables.
+        `rows` maps table names to integer keys of any shape. The server then sends only those rows, and the result
+        has one array of shape `(*keys.shape, dim)` for each table.
 
         With `best`, return those with the best validation score. Before the first validation, return the current
         ones. An embedding table `t` has two entries: `t.keys`, int64 in ascending order, shape (n,), and `t.rows`,
@@ -103,7 +103,7 @@ class Client(ControlClient):
         if rows is None:
             return self._pull_in_data_units(self._chosen(job), best, file)
         if file is not None:
-            raise RequestError("rows cannot be combined with file, which gets all parameters")
+            raise RequestError("rows cannot be combined with file=, because the file always holds all parameters")
         return self._pull_rows(self._chosen(job), rows, best)
 
     def _pull_rows(self, job: str, rows: Mapping[str, ArrayLike], best: bool) -> tuple[dict[str, Array], int]:

@@ -40,6 +40,7 @@ class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CAUSE_REQUEST: _ClassVar[Cause]
     CAUSE_INTERRUPT: _ClassVar[Cause]
     CAUSE_ABANDONED: _ClassVar[Cause]
+    CAUSE_PROGRAM: _ClassVar[Cause]
 FAILURE_KIND_UNSPECIFIED: FailureKind
 FAILURE_KIND_JOB: FailureKind
 FAILURE_KIND_DATA: FailureKind
@@ -66,6 +67,7 @@ CAUSE_TIME: Cause
 CAUSE_REQUEST: Cause
 CAUSE_INTERRUPT: Cause
 CAUSE_ABANDONED: Cause
+CAUSE_PROGRAM: Cause
 
 class Platform(_message.Message):
     __slots__ = ("system", "versions", "arithmetic")

@@ -64,6 +64,17 @@ def test_calls_concern_the_named_job_and_not_the_last_submitted_one(client: ps.C
     assert client.status(second).state != "stopped"
 
 
+def test_calls_about_a_failed_job_say_why_it_has_failed(client: ps.Client, tmp_path: Path) -> None:
+    (tmp_path / "rows.csv").write_text("x,y\n" + "1,2\n" * 20)
+    (tmp_path / "job.toml").write_text('task.use = "linear_regression"\ndata = { source = "rows.csv", label = "z" }')
+    job = client.submit(tmp_path / "job.toml")
+    *_, last = client.watch(job)
+    assert "'z'" in repr(last)
+    for call in (client.pull, client.stop):
+        with pytest.raises(NotReady, match=r"failed.*'z'"):
+            call(job)
+
+
 def test_another_value_in_place_of_the_job_is_refused(client: ps.Client) -> None:
     with pytest.raises(ps.RequestError, match="job is True, but must be a name"):
         client.pull(True)  # type: ignore[arg-type]

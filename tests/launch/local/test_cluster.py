@@ -22,6 +22,7 @@ from paramserver.launch.local.cluster import LocalCluster, OneJobCluster, check_
 from paramserver.wire.security.keys import INSECURE, KEY_VARIABLE, new_key, own_key, use_key_for
 from tests.support.jobs import make_job
 from tests.support.processes.cluster import has_ended, until
+from tests.support.workloads.counting import in_thread
 
 pytestmark = pytest.mark.usefixtures("new_interpreters")
 
@@ -247,10 +248,19 @@ def test_spawned_processes_find_all_servers_and_the_key_by_the_address(tmp_path:
     assert (done.stdout, done.stderr) == (b"[0.5 1. ]\n", b"")
 
 
-def test_a_cluster_has_no_address_before_its_start() -> None:
+def test_a_cluster_has_no_address_before_its_start_and_starts_only_once() -> None:
     cluster = LocalCluster(workers=0)
     with pytest.raises(RequestError, match=r"call its start\(\)"):
         Client(cluster.address)
     with Client(cluster.start().address) as client:
         assert client.jobs() == []
+    cluster.stop()
+    with pytest.raises(RequestError, match="create a new LocalCluster"):
+        cluster.start()
+
+
+def test_a_cluster_refuses_to_outlive_the_thread_that_starts_it() -> None:
+    cluster = LocalCluster(workers=0)
+    with pytest.raises(RequestError, match="in the main thread"):
+        in_thread(cluster.start).result()
     cluster.stop()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -107,6 +108,7 @@ class LocalCluster:
         #: `host:port` of each server, the coordinator first; empty until the start. Connections to them need `key`.
         self.servers: list[str] = []
         self._address = ""
+        self._is_stopped = False
 
     @property
     def address(self) -> str:
@@ -115,11 +117,22 @@ class LocalCluster:
             raise RequestError("the cluster has not started: use it in a `with` block, or call its start()")
         return self._address
 
-    def __enter__(self) -> Self:
-        return self.start()
-
     def start(self) -> Self:
-        """Start the processes, unless they have started, and return the cluster once its servers listen."""
+        """Start the processes without a `with` block, and return the cluster once its servers listen.
+
+        Raises:
+            RequestError: outside the main thread, or if the cluster was stopped.
+        """
+        if threading.current_thread() is not threading.main_thread():
+            raise RequestError(
+                "a cluster's processes end with the thread that has started them: call start() in the main thread, or "
+                "use the cluster in a `with` block"
+            )
+        return self.__enter__()
+
+    def __enter__(self) -> Self:
+        if self._is_stopped:
+            raise RequestError("this cluster was stopped, and cannot start again: create a new LocalCluster")
         if self._address:
             return self
         try:
@@ -209,6 +222,7 @@ class LocalCluster:
 
         The coordinator stops before the other servers, because it needs them for its last snapshot.
         """
+        self._is_stopped = True
         with self._cleanup:
             self._servers.stop(self._workers)
 

@@ -76,7 +76,7 @@ class Leader:
         self.needs_all_ranks = False
         #: The address at which this machine reaches the server; empty until `start`.
         self.address = ""
-        #: The folder for the servers' state, relative to the run directory, if they all see that.
+        #: The servers' state folder, relative to the run directory. Used only if `shares_disk`.
         self.state = Path("state")
         #: The number of servers.
         self.partitions = 1

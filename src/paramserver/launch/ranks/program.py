@@ -1,6 +1,6 @@
 """Runs the processes of a program that belong to one rank of the launcher.
 
-The launcher's rank r, such as a host or a task of `srun`, has the program's ranks from r × `processes` on.
+Launcher rank r, such as a host or an `srun` task, runs `processes` ranks of the program, starting at r × `processes`.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class RankProcess(PipedProcess):
         return start_command(self._owner.command_line, **options)
 
     def collect(self) -> int | None:
-        """See `PipedProcess.collect`. A last line without an end is shown too."""
+        """See `PipedProcess.collect`. Also show a final line that has no newline."""
         status = super().collect()
         if status is not None and self._partial_output:
             self._on_stdout(b"\n")
@@ -115,7 +115,7 @@ class RankProcess(PipedProcess):
 class ProgramProcesses:
     """The processes of a program on one rank of the launcher. Call `check` often, and `stop` at the end.
 
-    A process that is killed is restarted. One that exits stays ended, whatever its status.
+    A process that is killed is restarted. One that exits by itself is not, whatever its status.
 
     Args:
         rank: the rank of the launcher.
@@ -164,7 +164,7 @@ class ProgramProcesses:
             self.stop()
 
     def stop(self) -> None:
-        """End the processes. What they print from now on is not shown, because it would only report that end."""
+        """End the processes. Hide their further output, which would only report the shutdown."""
         children = [*self._children]
         self._children = {}
         stop_processes(children)

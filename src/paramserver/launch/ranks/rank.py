@@ -135,9 +135,10 @@ class Rank:
                 stack.callback(self._program.pipes.close)
                 stack.callback(self._program.stop)
             stack.callback(self._is_closed.set)
-            if isinstance(error, KeyboardInterrupt) and self._followers.processes:
-                # Keep the followers up briefly: if the leader was interrupted too, it needs them for its final
-                # snapshot.
+            is_awaited = self._followers.processes or (self._program is not None and self._member.rank)
+            if isinstance(error, KeyboardInterrupt) and is_awaited:
+                # Stay briefly, in case the leader was interrupted too. It needs the followers for its final snapshot,
+                # and `mpirun` would kill it as soon as this rank exits, before it has saved a program's θ.
                 wait_until(lambda: self.is_alone, timeout_s=STOP_GRACE_S)
 
     @property

@@ -37,11 +37,13 @@ log = logging.getLogger(__name__)
 #: A run directory keeps the states of this many versions of a program, so that an edit can be undone.
 KEPT_VERSIONS = 5
 
-#: Pause between two looks at the exits of the processes.
+#: Interval between checks for processes that have exited.
 _POLL_INTERVAL_S = 0.2
 
 #: After a failure or an interruption, the ranks have this long to end their processes before the server stops.
 _STOP_TIMEOUT_S = 1.0
+
+_UNFINISHED = "all processes have exited, but the job has not ended"
 
 
 def launch_program(launch: Launch, command: Job, on_start: Callable[[], None]) -> None:
@@ -79,7 +81,8 @@ def launch_program(launch: Launch, command: Job, on_start: Callable[[], None]) -
         try:
             _wait_for_exits(leader, client, program)
         except BaseException as error:
-            leader.roster.begin(leader.check_ranks, _STOP_TIMEOUT_S)
+            # Do not wait under another launcher: `mpirun` kills its tasks a second after it has interrupted them.
+            leader.roster.begin(leader.check_ranks, 0 if launch.group else _STOP_TIMEOUT_S)
             if isinstance(error, KeyboardInterrupt):
                 # A program without `steps` can end only in this way, so its user needs θ now.
                 with suppress(ParamserverError):
@@ -88,13 +91,15 @@ def launch_program(launch: Launch, command: Job, on_start: Callable[[], None]) -
                 error.add_note("the same command continues from the saved state")
             raise
         result |= _save_parameters(client, directory)
+        if result["reason"] == _UNFINISHED:
+            log.warning("%s; the same command continues it", _UNFINISHED)
 
 
 def _prepare_state(directory: RunDirectory, program: Program, before: Mapping[str, str]) -> Path:
     """Return the program's state directory, relative to the run directory. `before` is the last attempt's identity."""
     state = directory.path / PROGRAMS_FOLDER / program.id
     if before != program.identity:
-        # Otherwise they would pass for the result of this version if it fails. Their state directory stays.
+        # Delete the earlier version's θ, which would look like this version's result after a failure. Keep its state.
         directory.delete_parameters()
         if before and not state.exists():
             changes = "; ".join(differences(before, program.identity)) or "the program imports other files"
@@ -108,14 +113,14 @@ def _prepare_state(directory: RunDirectory, program: Program, before: Mapping[st
 
 
 def _continue_earlier_job(client: RunClient, directory: RunDirectory) -> None:
-    """Let a job that has failed try again, and say so if the job has nothing left to do."""
+    """Resume a job that has failed or was stopped from outside, and say so if the job has nothing left to do."""
     status = client.status()
-    if status.state == "failed":
+    if status.state == "failed" or (status.state == "stopped" and status.cause != "program"):
         client.resume(status.job_id)
     elif status.state in FINAL_STATES:
         log.warning(
-            "this run has already ended (%s), so the program gets its result. To train again, for example on changed "
-            "data, add --name NEW, or delete %s",
+            "this run has already ended (%s), so the program gets the saved θ unless it asks for more steps. To train "
+            "again, for example on changed data, add --name NEW, or delete %s",
             status.reason,
             directory.path,
         )
@@ -128,7 +133,8 @@ def _wait_for_exits(leader: Leader, client: RunClient, program: Program) -> None
         for rank, member in leader.roster.members().items():
             if member.program != program.id:
                 raise RequestError(
-                    f"task {rank} of the launcher has other code, arguments or options than task 0: give all the same"
+                    f"task {rank} of the launcher differs from task 0 in its code, arguments or options: "
+                    "start all tasks with the same command and code"
                 )
         exits |= leader.roster.exits()
         for ended in exits.values():
@@ -167,7 +173,7 @@ def _save_parameters(client: RunClient, directory: RunDirectory) -> dict[str, An
     has_ended = status.state in FINAL_STATES
     return {
         "status": status.state if has_ended else "stopped",
-        "reason": status.reason if has_ended else "all ranks have left their loops",
+        "reason": status.reason if has_ended else _UNFINISHED,
         "version": version,
         "theta_sha256": theta_sha256(theta),
     }

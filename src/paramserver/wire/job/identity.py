@@ -74,7 +74,7 @@ def _identity(job: Job, keys: Sequence[Key]) -> dict[str, str]:
         script = f"-m {job.script.module}" if job.script.module else job.task.use
         return {"the script": script, "the command line": _digest(job.script.arguments), **files}
     if job.program is not None:
-        return _arguments_of(job, keys)
+        return _arguments_of(job, keys) | files
     sections = job.model_dump(mode="json")
     values = {str(key): (sections[key.section] or {}).get(key.name) for key in keys}
     digests = {"task.start": _digest(values.pop("task.start"))} if isinstance(job.task.start, dict) else {}

@@ -11,7 +11,7 @@ JobState = Literal[
 ]
 #: Why a job is done or stopped; empty in its other states.
 Cause = Literal[
-    "", "steps", "converged", "stalled", "target", "validation", "time", "request", "interrupt", "abandoned"
+    "", "steps", "converged", "stalled", "target", "validation", "time", "request", "interrupt", "abandoned", "program"
 ]
 #: Which error ended a job or a worker's part in it, see `errors.failure`.
 FailureKind = Literal["", "job", "data", "model", "not_finite"]
