@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import paramserver as ps
-from paramserver import Client
 from paramserver.snapshots.files import folders_of, newest_state
+from paramserver.training.client import RunClient
 from paramserver.training.runs.snapshot_copy import SnapshotCopier
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobLost, RequestError
@@ -23,7 +23,7 @@ from tests.support.processes.servers import Servers
 from tests.support.workloads.resumed_job import finish, job_of, pushes, undisturbed
 
 
-def copy_until(client: Client, job: Job, state: Path, is_over: Callable[[], object]) -> None:
+def copy_until(client: RunClient, job: Job, state: Path, is_over: Callable[[], object]) -> None:
     with SnapshotCopier(client, job, state) as copier:
         for update in client.watch():
             copier.update(update.status)
@@ -45,7 +45,7 @@ def test_the_result_is_identical_after_servers_are_lost_with_their_disks(
     servers.workers("a")
     job = job_of(folder, 100, count)
     (folder / "slow").touch()
-    with Client(servers.coordinator.address, DEADLINE_S) as client:
+    with RunClient(servers.coordinator.address, DEADLINE_S) as client:
         assert not client.resume("j", settings=job, state=state)
         client.submit(job, job_id="j")
         copy_until(client, job, state, lambda: steps_in(state, count) >= 3)
@@ -72,7 +72,7 @@ def test_a_job_resumes_after_a_stop_and_after_every_extension(cluster: Cluster, 
     servers.workers("a", "b")
     job, longer, longest = (job_of(folder, steps, count) for steps in (100, 110, 120))
     (folder / "slow").touch()
-    with Client(servers.coordinator.address, DEADLINE_S) as client:
+    with RunClient(servers.coordinator.address, DEADLINE_S) as client:
         client.submit(job, job_id="j")
         until(lambda: client.status().version > 2, "a few steps")
         with pytest.raises(RequestError, match=r"train\.steps is 99, not 100"):
@@ -95,7 +95,7 @@ def test_a_job_resumes_after_a_stop_and_after_every_extension(cluster: Cluster, 
             assert finish(client) == undisturbed(folder, 120)
 
 
-def finish_quickly(client: Client, folder: Path) -> str:
+def finish_quickly(client: RunClient, folder: Path) -> str:
     (folder / "slow").unlink()
     return finish(client)
 
@@ -107,7 +107,7 @@ def test_a_failed_job_continues_from_its_last_snapshot(cluster: Cluster, count: 
     servers.workers("a")
     job = job_of(folder, 100, count)
     (folder / "slow").touch()
-    with Client(servers.coordinator.address, DEADLINE_S) as client:
+    with RunClient(servers.coordinator.address, DEADLINE_S) as client:
         client.submit(job, job_id="j")
         until(lambda: client.status().version > 2, "a few steps")
         saved = client.checkpoint().version if keep else 0
@@ -126,7 +126,7 @@ def test_a_failed_job_continues_from_its_last_snapshot(cluster: Cluster, count: 
 def test_an_earlier_job_continues_when_the_server_is_free(cluster: Cluster) -> None:
     folder, servers = cluster.folder, Servers(cluster, 1, keep=True)
     servers.workers("a")
-    with Client(servers.coordinator.address, DEADLINE_S) as client, Client(client.address, DEADLINE_S) as other:
+    with RunClient(servers.coordinator.address, DEADLINE_S) as client, RunClient(client.address, DEADLINE_S) as other:
         client.submit(job_of(folder, 5), job_id="j")
         for steps in (5, 8):
             assert finish(client) == undisturbed(folder, steps)
@@ -146,7 +146,7 @@ def test_servers_start_from_the_last_snapshot_copy(cluster: Cluster, count: int,
     folder, state, servers = cluster.folder, cluster.folder / "copy", Servers(cluster, count)
     servers.workers("a")
     job = job_of(folder, 2, count, optimizer={"name": optimizer}, data={"batch_size": 0})
-    with Client(servers.coordinator.address, DEADLINE_S) as client:
+    with RunClient(servers.coordinator.address, DEADLINE_S) as client:
         client.submit(job, job_id="j")
         with SnapshotCopier(client, job, state) as copier:
             for update in client.watch():
@@ -154,7 +154,7 @@ def test_servers_start_from_the_last_snapshot_copy(cluster: Cluster, count: int,
         expected = finish(client)
     for partition, copy in enumerate(folders_of(state, count)):
         copy.rename(folder / f"state-{partition}")
-    with Client(Servers(cluster, count, keep=True).coordinator.address, DEADLINE_S) as client:
+    with RunClient(Servers(cluster, count, keep=True).coordinator.address, DEADLINE_S) as client:
         assert finish(client) == expected
 
 
@@ -164,7 +164,7 @@ def test_the_snapshot_of_a_private_job_cannot_be_downloaded_but_can_be_uploaded(
     folder, servers = cluster.folder, Servers(cluster, 1, keep=True)
     servers.workers("a")
     job = make_job(data={"batch_of": "step"}, train={"steps": 3}, privacy={"noise": 1.0})
-    with Client(servers.coordinator.address, DEADLINE_S) as client:
+    with RunClient(servers.coordinator.address, DEADLINE_S) as client:
         client.submit(job, job_id="j")
         with SnapshotCopier(client, job, folder / "copy") as copier:
             for update in [*client.watch(), *client.watch()]:
@@ -174,7 +174,7 @@ def test_the_snapshot_of_a_private_job_cannot_be_downloaded_but_can_be_uploaded(
         expected = finish(client)
     assert caplog.text.count("back up its state directory") == 1
     assert not (folder / "copy").exists()
-    with Client(cluster.server().address, DEADLINE_S) as client:
+    with RunClient(cluster.server().address, DEADLINE_S) as client:
         assert client.resume("j", settings=job, state=folder / "state-0")
         assert finish(client) == expected
 
@@ -197,7 +197,7 @@ def test_a_snapshot_copy_that_cannot_be_written_warns_once(cluster: Cluster, cap
     servers.workers("a")
     job = job_of(folder, 8)
     (folder / "slow").touch()
-    with Client(servers.coordinator.address, DEADLINE_S) as client:
+    with RunClient(servers.coordinator.address, DEADLINE_S) as client:
         client.submit(job)
         with SnapshotCopier(client, job, folder / "model.py" / "copy") as copier:
             for update in client.watch():

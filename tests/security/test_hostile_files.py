@@ -18,7 +18,6 @@ import grpc
 import pytest
 from rich.console import Console
 
-from paramserver import Client
 from paramserver.cli.status_json import summary
 from paramserver.client.progress.live import render
 from paramserver.client.progress.view import View
@@ -26,6 +25,7 @@ from paramserver.client.project import with_project
 from paramserver.client.results import fetch_into_run
 from paramserver.client.script import run_script, script_job
 from paramserver.models.files.archive import archive_chunks, unpack
+from paramserver.training.client import RunClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, FileServiceStub, KeyServiceStub
 from paramserver.wire.limits import MAX_COUNT
@@ -108,7 +108,7 @@ def test_a_job_with_a_hostile_archive_fails_and_the_worker_takes_the_next_one(
     key = KeyServiceStub(control.channel).AddKey(pb.AddKeyRequest(name="mallory", role="member")).key
     monkeypatch.setenv("PARAMSERVER_KEY", key)
     script, job_file = script_job("train.py"), job_in(cluster.folder / "project")
-    with open_channel(control.address) as channel, Client(control.address) as client:
+    with open_channel(control.address) as channel, RunClient(control.address) as client:
         for number, (fault, job) in enumerate([("parent", job_file), ("absolute", script)]):
             data, job_id = HOSTILE[fault](), f"../../{number}"
             FileServiceStub(channel).WriteProject(archive_chunks(job_id, data))
@@ -117,7 +117,7 @@ def test_a_job_with_a_hostile_archive_fails_and_the_worker_takes_the_next_one(
             until(lambda job_id=job_id: client.status(job_id).state == "failed", "the job to fail")
             assert "the archive of the job's files is refused" in client.status(job_id).reason, fault
     assert not (cluster.folder / "cache").exists()
-    with Client(control.address) as client:
+    with RunClient(control.address) as client:
         run_script(client, with_project(script), Path("runs/train"))
     assert capfd.readouterr().out == "\x1b[31mred\r" + r"\x1b]52;c;eA==\x07\x9b2J" + "\n"
 
@@ -126,7 +126,7 @@ def test_returned_code_reaches_neither_the_project_nor_another_worker(cluster: C
     control, job = cluster.server(), with_project(script_job("train.py"))
     code = "train.py", "torch.py", "numpy/__init__.pyc", "x.dist-info/entry_points.txt"
     planted = returned(dict.fromkeys([*code, "job.json", "best.pt"], b"planted"), unpack(job.archive).version)
-    with Client(control.address) as client:
+    with RunClient(control.address) as client:
         client.submit(job, job_id="job")
         request = pb.WriteResultsRequest(job_id="job", payload=planted, last=True)
         FileServiceStub(control.channel).WriteResults(iter([request]))

@@ -99,7 +99,7 @@ def test_a_worker_that_sends_servers_conflicting_data_fails_its_job(
         first.push(work, 0, np.ones(len(theta) // 8))
     assert reason in alice.finish().reason
     if "term" not in changed:
-        with pytest.raises(grpc.RpcError, match=r"not initialised|may be incomplete"):
+        with pytest.raises(grpc.RpcError, match=r"before it had parameters|may be incomplete"):
             alice.theta()
     bob.submit(small, "next")
     assert bob.status().job_id == "next"

@@ -558,7 +558,7 @@ MUTATIONS = (
         "== self._followers:",
         ">= 0:",
         SERVERS_WITH_WORKER_KILLS,
-        seed=1,
+        seed=2,
     ),
     Mutation(
         "forget the term on the other servers",
@@ -617,7 +617,7 @@ MUTATIONS = (
         "directory.continue_from(point.beginning, point.version)",
         "pass",
         BIT_FLIPS_AND_TORN_WRITES,
-        seed=21,
+        seed=29,
     ),
     Mutation(
         "remove the version that all servers have",

@@ -26,7 +26,7 @@ import paramserver as ps
 from paramserver.wire.job.schema import ServerSection
 assert ServerSection().new_server_key == 5
 client = ps.Client(sys.argv[1])
-print(client.submit(ps.Job.from_dict(json.loads(sys.argv[2])), "j"))
+print(client.submit(ps.Job.from_dict(json.loads(sys.argv[2])), job_id="j"))
 """
 
 
