@@ -173,7 +173,8 @@ async def _follow(addresses: Sequence[str], worker_session: Conversation) -> tup
                 raise failure from None
             if isinstance(failure, Unreachable):
                 # A server may have answered, for example to say that the worker's rank is still taken.
-                return f"cannot join the server at {','.join(addresses)}: {printable(error.details() or '')}", None
+                what = "lost the connection to" if worker_session.joined else "cannot join"
+                return f"{what} the server at {','.join(addresses)}: {printable(error.details() or '')}", None
             return str(failure), failure if isinstance(failure, Busy) else None
         except (PeerGone, Unreachable) as error:
             return str(error), None
