@@ -64,6 +64,7 @@ def test_calls_concern_the_named_job_and_not_the_last_submitted_one(client: ps.C
     assert client.status(second).state != "stopped"
 
 
+@pytest.mark.ci
 def test_calls_about_a_failed_job_say_why_it_has_failed(client: ps.Client, tmp_path: Path) -> None:
     (tmp_path / "rows.csv").write_text("x,y\n" + "1,2\n" * 20)
     (tmp_path / "job.toml").write_text('task.use = "linear_regression"\ndata = { source = "rows.csv", label = "z" }')
@@ -82,6 +83,7 @@ def test_another_value_in_place_of_the_job_is_refused(client: ps.Client) -> None
         client.submit({"task": {}})  # type: ignore[arg-type]
 
 
+@pytest.mark.ci
 def test_read_returns_a_job_in_the_units_of_the_data(
     shared: ps.LocalCluster, client: ps.Client, tmp_path: Path
 ) -> None:
@@ -96,6 +98,7 @@ def test_read_returns_a_job_in_the_units_of_the_data(
         ps.read(shared.address, "units", rows={"w": [1]})
 
 
+@pytest.mark.ci
 def test_rows_of_a_job_are_those_of_its_whole_table(client: ps.Client) -> None:
     job = client.submit(ROOT / "examples/clicks.toml")
     *_, last = client.watch(job)
@@ -108,6 +111,7 @@ def test_rows_of_a_job_are_those_of_its_whole_table(client: ps.Client) -> None:
         client.pull(job, rows={table: [1]}, best=True)
 
 
+@pytest.mark.ci
 def test_an_open_client_follows_the_versions_of_a_program(shared: ps.LocalCluster, client: ps.Client) -> None:
     with connect(shared.address, "program", tables={"t": ps.Table(1)}) as server:
         for step in server.steps():
