@@ -105,7 +105,7 @@ class LocalCluster:
         self._workers: list[LocalProcess] = []
         #: The only key that these processes accept.
         self.key = new_key()
-        #: `host:port` of each server, the coordinator first; empty until the start. Connections to them need `key`.
+        #: The network address of each server, the coordinator first; empty until the start. They accept only `key`.
         self.servers: list[str] = []
         self._address = ""
         self._is_stopped = False
