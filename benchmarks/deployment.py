@@ -59,6 +59,12 @@ class Deployment(AbstractContextManager["Deployment"]):
         process.kill()
         process.wait()
 
+    def stop(self, name: str) -> int:
+        """End a process with SIGTERM, and return its exit status."""
+        process = self.processes.pop(name)
+        process.terminate()
+        return process.wait()
+
     def kill_machine(self, machine: Machine) -> None:
         """Kill a machine with all its processes, and boot it again without them."""
         machine.kill()

@@ -37,7 +37,7 @@ from paramserver.system.new_files import PRIVATE_MODE, write_text
 from paramserver.system.signals import on_end
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.v1.pull_push_pb2_grpc import add_ParameterServiceServicer_to_server
-from paramserver.wire.errors import RequestError
+from paramserver.wire.errors import NotSaved, RequestError
 from paramserver.wire.job.methods import Loader, load_nothing
 from paramserver.wire.limits import KEPT_JOBS, QUOTA_GB
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, own_key
@@ -128,6 +128,7 @@ async def serve(
 
     Raises:
         RequestError: if an address cannot be bound, or the state directory cannot be used.
+        NotSaved: if the server has stopped without saving all updates.
     """
     logging.getLogger("grpc._cython.cygrpc").addFilter(is_worth_logging)
     if fault := address_fault(listen, lowest_port=0):
@@ -194,8 +195,7 @@ async def serve(
     background.append(asyncio.create_task(guard.watch(port, max_connections())))
     await stopped.wait()
     log.info("stopping")
-    if isinstance(jobs, JobManager):
-        await jobs.persistence.save_before_stop()
+    await jobs.save_before_stop()
     # Cancel these tasks only now, because a key may be deleted while the job saves its state.
     for task in background:
         task.cancel()
@@ -206,7 +206,7 @@ async def serve(
     await server.stop(SHUTDOWN_GRACE_S)
     if channels is not None:
         channels.close()
-    await jobs.close()
+    unsaved = await jobs.close()
     if leading is not None:
         leading.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -218,6 +218,8 @@ async def serve(
     if address_file is not None:
         with contextlib.suppress(OSError):
             address_file.unlink()
+    if unsaved:
+        raise NotSaved(unsaved)
 
 
 def add_services(

@@ -35,13 +35,19 @@ def resize(state: Path, partitions: int, load: Loader) -> None:
         return
     with ExitStack() as stack:
         directories = [stack.enter_context(closing(StateDirectory(folder))) for folder in folders_of(state, before)]
-        snapshots = _recover(directories, load)
+        snapshots = newest_common_state(directories, directories[0].pop_newest(), load)
         replace_state(state, repartition(snapshots, partitions, state.parent) if snapshots else [])
 
 
-def _recover(directories: Sequence[StateDirectory], load: Loader) -> list[Snapshot]:
-    """Return the newest version that all servers can restore; empty if the job has saved no parameters yet."""
-    newest = directories[0].pop_newest()
+def newest_common_state(directories: Sequence[StateDirectory], newest: Snapshot | None, load: Loader) -> list[Snapshot]:
+    """Return the newest version that all servers can restore; empty if the job has saved no parameters yet.
+
+    Args:
+        newest: `StateDirectory.pop_newest` of the coordinator.
+
+    Raises:
+        StateError: if the servers have no version in common.
+    """
     ranges_by_server = [
         [(reach.version, reach.last) for reach in directory.restorable_ranges()] for directory in directories
     ]

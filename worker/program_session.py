@@ -135,6 +135,8 @@ class ProgramSession:
         self.joined = False
         #: None until the first server describes θ on the current stream.
         self._exchange: Exchange | None = None
+        #: The version of the last step since the job last began; see `Join.version`.
+        self._version = 0
         #: The last step that was pushed without examples, until the server has acknowledged it.
         self._empty_step: Step | None = None
 
@@ -146,7 +148,9 @@ class ProgramSession:
         self.joined = False
         self._exchange = None
         self._servers = Servers(streams, self._on_message)
-        await self._servers.join(self._identity.join())
+        join = self._identity.join()
+        join.version = self._version
+        await self._servers.join(join)
         self._heartbeats = Heartbeats(streams[0])
         with self._heartbeats.running():
             while (received := await self._servers.receive()) is not None:
@@ -163,6 +167,7 @@ class ProgramSession:
             case "job":
                 self._job = Job.from_json(message.job.job_json)
                 self._exchange = None
+                self._version = 0
                 self._servers.start_job(message.job.job_id)
                 self._heartbeats.set_interval(message.job.heartbeat_s)
                 await self._servers.send(pb.TrainRequest(pull=pb.PullWork(job_id=message.job.job_id)))
@@ -212,7 +217,7 @@ class ProgramSession:
         if exchange is None:
             raise ProtocolError("the server assigned a gradient without parameters")
         try:
-            work.version = await exchange.pull(work)
+            self._version = work.version = await exchange.pull(work)
             exchange.check_theta()
             if not self._servers.sent.remove_repeated(work):
                 await self._offer_steps(exchange, work)

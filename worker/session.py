@@ -103,6 +103,8 @@ class WorkerSession:
 
         #: The current job; empty when the worker knows that it has ended.
         self._job_id = ""
+        #: The version of the last work since the job last began; see `Join.version`.
+        self._version = 0
         #: None if there is no job, or if its setup failed.
         self._computation: GradientComputation | None = None
         #: Why this worker cannot do the job. The server is told when it assigns work.
@@ -131,6 +133,7 @@ class WorkerSession:
         join = self._identity.join(self._job_id, self.runner.processes, self.link.bytes_per_s)
         join.read_shards.extend(self._last_steps)
         join.reading_s = reading.longest_s
+        join.version = self._version
         await self.servers.join(join)
         self.runner.heartbeats = Heartbeats(streams[0], self.link.meter, reading)
         with (
@@ -171,6 +174,7 @@ class WorkerSession:
             raise ProtocolError("the server sent parameters without a layout")
         if not work.last:
             return False
+        self._version = work.version
         if work.HasField("heartbeat_s"):
             self.runner.heartbeats.set_interval(work.heartbeat_s)
         if self._exchange is not None:
@@ -258,6 +262,7 @@ class WorkerSession:
         last_id = self._job_id
         computation = self._computation
         self._job_id = started.job_id
+        self._version = 0
         self._last_reported_job_id = ""
         self._computation = self._exchange = self._deferred_error = None
         self.servers.start_job(started.job_id)

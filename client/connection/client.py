@@ -49,6 +49,7 @@ from paramserver.wire.errors import (
 from paramserver.wire.job.keywords import to_job_value
 from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import describe_rollback
 from paramserver.wire.job.timing import Death, Span
 from paramserver.wire.progress import reading
 from paramserver.wire.security.keys import own_certificate, own_name
@@ -355,7 +356,8 @@ class ControlClient:
 
         A job that fails raises no error here: the last update has the state "failed", and `status.reason` says why.
 
-        Every point of the history is yielded once and in order, even if the server restarts.
+        Every point of the history is yielded once and in order, even if the server restarts. A rollback is
+        logged as a warning.
 
         Args:
             check: called after every update and whenever the server does not answer; may raise to stop watching.
@@ -372,6 +374,7 @@ class ControlClient:
         validated = 0
         # Cache the dataset statistics, because the server sends them only once.
         statistics = pb.StatusResponse()
+        rollback = pb.Rollback()
         while True:
             has_answered = has_ended = False
             try:
@@ -391,6 +394,7 @@ class ControlClient:
                         statistics = pb.StatusResponse(stats=reply.status.stats, moments=reply.status.moments)
                     else:
                         reply.status.MergeFrom(statistics)
+                    rollback = _warn_of_rollback(reply.status, rollback)
                     self._last_status = Status(reply.status)
                     update = as_update(self._last_status, reply.points, reply.validations, step, validated)
                     step = update.points[-1].step if update.points else step
@@ -568,3 +572,12 @@ def _checked(job: str) -> str:
     if not isinstance(job, str):
         raise RequestError(f"job is {job!r:.80}, but must be a name, or the id that `submit` has returned")
     return job
+
+
+def _warn_of_rollback(status: pb.StatusResponse, known: pb.Rollback) -> pb.Rollback:
+    """Warn if a status has a rollback other than the `known` one, and return the last rollback."""
+    rollback = status.rollback
+    if not rollback.from_version or rollback == known:
+        return known
+    log.warning("job %s %s", status.name, describe_rollback(rollback.from_version, rollback.to_version))
+    return rollback

@@ -39,6 +39,7 @@ from paramserver.wire.errors import failure_kind
 from paramserver.wire.job.methods import Loader, resolve
 from paramserver.wire.job.privacy import derived_key
 from paramserver.wire.job.schema import MAX_STEPS, Changed, Job
+from paramserver.wire.job.states import describe_rollback
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.transport.framing import encode
 
@@ -126,6 +127,8 @@ class Controller:
         self.replayed: Record | None = None
         #: The state that `_save_and_fail` has kept, from which the job can continue; otherwise None.
         self.last_state: Snapshot | None = None
+        #: The version at which this controller began, and the later one that the job has lost, if any.
+        self.rollback = pb.Rollback(to_version=start.version)
         #: Whether to log worker failures. False in the user's own process, where an exception reports them.
         self.logs_failures = True
 
@@ -524,11 +527,21 @@ class Controller:
             session.drop_tensors()
             return
         session.wal = self.wal
-        started = pb.JobStarted(job_id=self.job_id, job_json=self.job.to_json())
+        if self.job_id in (session.join.job_id, session.join.program):
+            self.note_lost_version(session.join.version)
+            # The stream may outlast this controller.
+            session.join.version = 0
+        started = pb.JobStarted(job_id=self.job_id, job_json=self.job.to_json(), rollback=self.rollback)
         started.heartbeat_s = self.engine.longest_heartbeat_s
         if self.job.privacy is not None:
             started.sampling_key = derived_key(self.secret, "sampling")
         self.feed(membership.introduce(session, self.job, started, self.partition.has_tables))
+
+    def note_lost_version(self, version: int) -> None:
+        """Warn of a rollback, once, if a process has seen a version of θ that the job has not reached."""
+        if version > self.engine.version and not self.rollback.from_version:
+            self.rollback.from_version = version
+            log.warning("job %s %s", self.job_id, describe_rollback(version, self.rollback.to_version))
 
     def announce_end(self, session: Session) -> None:
         """Tell a worker how the job has ended, once the final θ is durable."""

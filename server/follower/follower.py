@@ -8,12 +8,13 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from paramserver.server.engine import events as ev
 from paramserver.server.follower.command_runner import CommandRunner, Send, send_job_ended
 from paramserver.server.follower.follower_engine import Measure
-from paramserver.server.jobs.durability.checkpointer import describe_snapshot_error
+from paramserver.server.jobs.durability.checkpointer import describe_snapshot_error, describe_unsaved
+from paramserver.server.jobs.durability.clean_stop import stop_timeout_s
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
@@ -50,6 +51,15 @@ class Follower(WorkerHost):
         self._heartbeat_at = 0.0
         #: None if gradients are not logged.
         self._wal: WriteAheadLog | None = None
+        #: The version that was in memory when a coordinator was lost, by job id. Empty once a job has begun.
+        self._last_versions: dict[str, int] = {}
+        #: The newest version that all servers are known to have saved.
+        self._common_version = 0
+        #: The coordinator's last command before a stop; None while the job may still train.
+        self._release: pb.Release | None = None
+        self._is_stopping = False
+        #: Set when a coordinator stops leading this server.
+        self._is_alone = asyncio.Event()
         if directory is not None:
             # The coordinator will say which snapshot is needed, so do not keep one in memory.
             directory.pop_newest()
@@ -71,7 +81,10 @@ class Follower(WorkerHost):
         Raises:
             ProtocolError: if the coordinator expects another partition here.
             StateError: if acknowledged gradients can no longer be read.
+            Unreachable: if this server is stopping.
         """
+        if self._is_stopping:
+            raise Unreachable(f"{self.place} is stopping")
         if Place(lead.partition, lead.partitions) != self.place:
             raise ProtocolError(
                 f"this is {self.place}, the coordinator takes it for {Place(lead.partition, lead.partitions)}; "
@@ -81,6 +94,9 @@ class Follower(WorkerHost):
         self.cluster = lead.cluster
         self._send = send
         self._end_lead = end
+        self._is_alone.clear()
+        if self.runner is not None:
+            self._last_versions = {self.runner.job_id: self.runner.engine.version}
         self._set_runner(None)
         self._pop_receiver().close()
         await self._close_wal()
@@ -92,6 +108,7 @@ class Follower(WorkerHost):
                 following.job_id = reach.job_id
                 following.versions.append(reach.version)
                 following.reaches.append(reach.last)
+        following.last_version = self._last_versions.get(following.job_id, 0)
         return following
 
     async def _close_wal(self) -> None:
@@ -108,7 +125,19 @@ class Follower(WorkerHost):
         self.cluster = b""
         self._send = lambda _: None
         self._end_lead = lambda: None
+        self._is_alone.set()
         self.end_streams()
+
+    async def save_before_stop(self) -> None:
+        """Ask the coordinator to save the job, and keep following it until that is done or takes too long."""
+        self._is_stopping = True
+        if not self.cluster:
+            return
+        self._send(pb.FollowResponse(stopping=pb.Stopping()))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(stop_timeout_s(None if self.runner is None else self.runner.store)):
+                await self._is_alone.wait()
+        self.stop_following(self.cluster)
 
     async def begin(self, begin: pb.Begin) -> None:
         """Begin a job. This takes time, and later commands wait for it."""
@@ -143,6 +172,10 @@ class Follower(WorkerHost):
         kind = command.WhichOneof("kind")
         if kind == "chunk":
             self._receive_chunk(command.chunk)
+            return
+        if kind == "release":
+            self._release = command.release
+            self._send(pb.FollowResponse(released=pb.Released()))
             return
         if self.runner is None:
             raise ProtocolError(f"the coordinator sent {kind or 'an empty command'} without a job")
@@ -230,6 +263,9 @@ class Follower(WorkerHost):
         if self.cluster != cluster:
             raise Unreachable("the coordinator is gone")
         self._set_runner(runner)
+        self._last_versions = {}
+        self._common_version = runner.engine.version
+        self._release = None
         for session in self.sessions.values():
             session.start_job()
         log.info("job %s begins at version %d", begin.job_id, runner.engine.version)
@@ -264,6 +300,7 @@ class Follower(WorkerHost):
     def _save(self, snapshot: Snapshot, common: int | None) -> None:
         send = self._send
         wal = self._wal
+        self._common_version = common or 0
 
         def write() -> None:
             if self._directory is None:
@@ -342,11 +379,22 @@ class Follower(WorkerHost):
     def _fail_job(self, reason: str) -> None:
         self._send(pb.FollowResponse(broken=pb.Failure(reason=reason)))
 
-    async def close(self) -> None:
-        """Finish writing before the process ends."""
+    async def close(self) -> str:
+        """Finish writing before the process ends. Return a description of the updates that are lost; usually empty."""
         await asyncio.get_running_loop().run_in_executor(None, self._thread.shutdown)
         self._receiver.close()
+        wal = self._wal
         await self._close_wal()
+        runner = self.runner
+        if runner is None or self._directory is None or runner.job.server.durability == "none":
+            return ""
+        if self._release is not None:
+            return self._release.unsaved
+        saved = max(self._common_version, 0 if wal is None else wal.durable)
+        if saved >= runner.engine.version:
+            return ""
+        unsaved = describe_unsaved(runner.job_id, runner.engine.version, saved)
+        return f"the coordinator does not answer. As far as this server knows, {unsaved}"
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from paramserver.server.controller.remote.remote_partition import RemotePartitio
 from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.engine import events as ev
 from paramserver.server.jobs.deadline_timer import DeadlineTimer
+from paramserver.server.jobs.durability.clean_stop import CleanStop
 from paramserver.server.jobs.durability.continuation import continued_snapshot
 from paramserver.server.jobs.durability.persistence import Persistence
 from paramserver.server.jobs.durability.recovery import replay_log
@@ -128,6 +129,7 @@ class JobManager(WorkerHost):
         )
         self.max_state_bytes = int(min(self.quotas.quota / KEPT_SNAPSHOTS, physical_bytes() / 4))
         self.queue = JobQueue(self)
+        self._clean_stop = CleanStop(self.followers, self.persistence, self.queue.held(), lambda: self.controller)
         #: The job's phase after the last event.
         self._phase = ""
         self._is_end_logged = False
@@ -342,10 +344,14 @@ class JobManager(WorkerHost):
             if self.followers.cluster_id != cluster_id:
                 raise Unreachable(self.followers.why_not_connected)
 
-    async def close(self) -> None:
-        """Stop starting jobs, and save any unsaved state before the process exits."""
+    async def save_before_stop(self) -> None:
+        """Save what needs the workers, while they are still connected. `close` saves the rest."""
+        await self.persistence.save_before_stop()
+
+    async def close(self) -> str:
+        """Stop starting jobs, and save the current one before the process exits; see `CleanStop.stop_coordinator`."""
         await self.queue.close()
-        await self.persistence.close()
+        return await self._clean_stop.stop_coordinator()
 
     def _activate(self, controller: RunningJob) -> None:
         """Make a controller the current one. Its state must be on disk, and the followers must have begun."""
@@ -382,7 +388,11 @@ class JobManager(WorkerHost):
 
     def on_follower_report(self, remote: RemotePartition, report: pb.FollowResponse) -> None:
         """Pass a follower's report to the job, unless it comes from an earlier connection."""
-        if isinstance(self.controller, Controller) and remote in self.followers.remotes:
+        if remote not in self.followers.remotes:
+            return
+        if report.HasField("stopping"):
+            self._clean_stop.on_follower_stopping(remote)
+        elif isinstance(self.controller, Controller):
             self.controller.on_follower_report(remote, report)
 
     async def roll_back(self, follower_states: Sequence[pb.Following]) -> None:
@@ -412,6 +422,8 @@ class JobManager(WorkerHost):
                 # Later versions are removed, because their numbers will be used again.
                 directory.continue_from(point.beginning, point.version)
             await begin_on_remotes(restored, self.quotas.retention_by_job, self.max_state_bytes, point.version)
+            in_memory = [each.last_version for each in follower_states if each.job_id == restored.job_id]
+            restored.note_lost_version(max([controller.engine.version, *in_memory]))
             self._activate(restored)
             self.programs.note_restart()
             if restored.wal is not None:

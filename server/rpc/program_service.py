@@ -35,7 +35,8 @@ class ProgramService(rpc.ProgramServiceServicer):
             key = identity_of(context)
             record = self._programs.record_of(request.job_id, key)
             state, reason, clocks = await run_to_completion(self._programs.progress(record.job_id, key))
-        return pb.PollProgramResponse(state=to_enum(pb.JobState, state), reason=reason, clock=clocks)
+        rollback = self._programs.rollback_of(record.job_id)
+        return pb.PollProgramResponse(state=to_enum(pb.JobState, state), reason=reason, clock=clocks, rollback=rollback)
 
     async def StopProgram(self, request: pb.StopProgramRequest, context: Context) -> pb.StopProgramResponse:
         """Stop a job."""

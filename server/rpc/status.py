@@ -160,6 +160,7 @@ def _describe_running(job: RunningJob) -> pb.StatusResponse:
     _add_platforms(reply, job.platforms, job.job)
     if isinstance(job, Controller):
         _add_training(reply, job.engine, job.history)
+        reply.rollback.CopyFrom(job.rollback)
         reply.snapshot_bytes = snapshot_bytes(job)
         reply.table_rows.update(table_rows(job))
         reply.removed_rows = removed_rows(job)

@@ -86,12 +86,13 @@ class StateDirectory:
     """A state directory that this process holds until it ends or calls `close`.
 
     The directory must be new, empty or a state directory. If anything is wrong with it, opening it changes nothing.
+    With `read_only`, opening it never does, and only the methods that read may be called.
 
     Raises:
         StateError: if the directory is in use, not a state directory, damaged, of another format, or not writable.
     """
 
-    def __init__(self, path: Path, kept_jobs: int = KEPT_JOBS) -> None:
+    def __init__(self, path: Path, kept_jobs: int = KEPT_JOBS, read_only: bool = False) -> None:
         self.path = path
         self.kept_jobs = kept_jobs
         #: Whether the result of each job stays, see `Quotas`. Of all other jobs, the last `kept_jobs` stay.
@@ -121,7 +122,7 @@ class StateDirectory:
         try:
             with as_state_error(self.path):
                 #: This process uses lease terms above this number, which no earlier process has used.
-                self.first_term = self._open() * TERMS_PER_START
+                self.first_term = self._open(read_only) * TERMS_PER_START
         except StateError:
             os.close(self._lock)
             raise
@@ -320,16 +321,12 @@ class StateDirectory:
             StateError: if it is not. One server cannot divide the job again, since that takes the state of all.
         """
         if self._newest is not None and (before := self._newest.job.server.servers) != partitions:
-            advice = "Start the servers as before"
-            if self._newest.job.program is None:
-                advice += (
-                    ". Or start them with empty directories and repeat the `train` command: it continues from the "
-                    "copy in its run directory"
-                )
             servers = "a single server" if before == 1 else f"{before} servers"
             raise StateError(
                 f"state directory {self.path}: job {self._newest.job_id} was saved by {servers}, "
-                f"but this server is one of {partitions}; nothing was deleted. {advice}"
+                f"but this server is one of {partitions}; nothing was deleted. Start the servers as before. To "
+                "change their number, back them up with `paramserver backup`, and then run "
+                f"`paramserver restore --servers {partitions}`"
             )
 
     def pop_newest(self) -> Snapshot | None:
@@ -465,12 +462,17 @@ class StateDirectory:
             + "\n  ".join(damaged.values())
         )
 
-    def _open(self) -> int:
+    def _open(self, read_only: bool) -> int:
         """Lock and read the directory, and record this start; return the number of earlier starts."""
         lock_folder(self._lock, self.path)
         marker = self.path / MARKER_FILE
         # Ignore a partial marker, which a crash during the first start leaves behind.
         names = {entry.name for entry in self.path.iterdir()} - {f"{MARKER_FILE}.partial", disk.FOLDER_LOCK}
+        if "server-0" in names and MARKER_FILE not in names:
+            raise StateError(
+                f"state directory {self.path}: holds the state of several servers, and each needs its own folder, such "
+                f"as {self.path / 'server-0'}. For another number of servers, use `paramserver restore`"
+            )
         if names and MARKER_FILE not in names:
             raise StateError(
                 f"state directory {self.path}: holds {min(names)!r} and no {MARKER_FILE}, so it is not a state "
@@ -481,6 +483,8 @@ class StateDirectory:
         files = chain(snapshot_files(self.path), *self.results().values())
         self._serial = max((int(file.name[:10]) for file in files), default=0)
         self._newest = self._load()
+        if read_only:
+            return starts
         if not names:
             # Ignore errors, because some file systems have no permissions.
             with suppress(OSError):

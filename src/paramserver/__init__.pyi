@@ -34,6 +34,7 @@ from paramserver.wire.errors import ModelError as ModelError
 from paramserver.wire.errors import NotAllowed as NotAllowed
 from paramserver.wire.errors import ParamserverError as ParamserverError
 from paramserver.wire.errors import RequestError as RequestError
+from paramserver.wire.errors import RolledBack as RolledBack
 from paramserver.wire.errors import StateError as StateError
 from paramserver.wire.errors import Unreachable as Unreachable
 from paramserver.wire.job.schema import Job as Job

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.timeout(600)
 DEADLINE_S = 120
 
 CONTINUED = r"continuing at step (\d+)"
-WENT_BACK = r"gone back to its last snapshot, so the steps are repeated from step (\d+)"
+WENT_BACK = r"gone back from version \d+ to the saved version \d+, so the next step is step (\d+)"
 
 
 class Rank:

@@ -125,3 +125,8 @@ ps.read({address!r}, "light")
 sys.exit("pyarrow" in sys.modules)
 """
     assert subprocess.run([sys.executable, "-c", code], timeout=60).returncode == 0
+
+
+def test_a_program_that_cannot_repeat_steps_needs_a_rank() -> None:
+    with pytest.raises(ps.RequestError, match="repeat=False cannot be combined with rank=None"):
+        ps.connect("127.0.0.1:1", "job", rank=None, workers=2, repeat=False)

@@ -38,7 +38,7 @@ def test_after_a_crash_the_steps_go_back_to_the_snapshot_and_one_line_says_so(
             server.push(ONE | {"t": (range(8), -np.ones((8, 1)))})
         servers.kill(killed)
     assert steps == [0, 1, 2, 3, 1, 2, 3, 4]
-    assert caplog.text.count("gone back to its last snapshot, so the steps are repeated from step 1") == 1
+    assert caplog.text.count("gone back from version 3 to the saved version 1, so the next step is step 1") == 1
     result = ps.read(servers.addresses, "crash")
     assert {*result["w"], *result["t.rows"].ravel()} == {5}
 

@@ -196,14 +196,15 @@ class Host:
     async def _terminate(self, process: Process, jobs: JobManager | Follower) -> None:
         """What the server process does on SIGTERM, see `paramserver.server.app`."""
         network = self._world.network
+        await jobs.save_before_stop()
         network.listeners.pop(self.name, None)
         jobs.end_streams()
         await asyncio.sleep(0.5)
         for connection in list(network.connections):
             if process is connection.processes[1]:
                 connection.close(connection.server)
-        await jobs.close()
-        self._world.server_ended(self)
+        if not await jobs.close():
+            self._world.server_ended(self)
         if self._leading is not None:
             self._leading.cancel()
             with contextlib.suppress(asyncio.CancelledError):

@@ -253,6 +253,11 @@ class World:
                 oracle.disk_corrupted()
 
     def server_ended(self, host: Host) -> None:
+        """Require what a server had in memory to be durable, since it has stopped without reporting a loss."""
+        runner = host.jobs.runner if isinstance(host.jobs, Follower) else None
+        # With the log, a follower may have updates that were promised to no worker.
+        if runner is not None and not runner.engine.ended and runner.wal is None:
+            self.oracles[runner.job_id].promise_version(runner.engine.version)
         jobs = host.decides
         if jobs is not None and jobs.controller is not None and jobs.followers.all_connected and not self._disk_failed:
             run = jobs.controller

@@ -92,6 +92,11 @@ class RemotePartition:
             return str(error)
         return "waiting for the others" if self.is_following else "not reached yet"
 
+    @property
+    def owes_answer(self) -> bool:
+        """Whether a command is still unanswered."""
+        return any(self._pending_answers.values())
+
     async def open(self, cluster: bytes) -> pb.Following:
         """Connect, and begin to lead the follower.
 
@@ -161,6 +166,10 @@ class RemotePartition:
     def save(self, common: int | None) -> Answer:
         """Tell the follower to write a snapshot, and ask for `saved`; for `common` see `StateDirectory.save`."""
         return self.ask("saved", pb.FollowRequest(save=pb.Save(common=common)))
+
+    def release(self, unsaved: str) -> Answer:
+        """Tell the follower how the last snapshot before a stop has ended, and ask for `released`."""
+        return self.ask("released", pb.FollowRequest(release=pb.Release(unsaved=unsaved)))
 
     async def send_snapshot(self, snapshot: Snapshot) -> None:
         """Send the snapshot from which the follower's next job begins.

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 from paramserver.server.controller.remote.remote_partition import Answer, RemotePartition
 from paramserver.server.controller.running_job import RunningJob, has_valid_state
@@ -14,7 +15,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.wire.errors import JobError, NotReady, StateError
+from paramserver.wire.errors import JobError, NotReady, ParamserverError, StateError
 from paramserver.wire.job.schema import Job
 
 log = logging.getLogger(__name__)
@@ -56,6 +57,8 @@ class Checkpointer:
         self._log_needs_another = False
         #: Another snapshot became due while one was being written.
         self._became_due = False
+        #: `save_last` has closed the inbox between two events, so the state can be copied at any time.
+        self._is_still = False
         self._directory = directory
         #: The newest version of θ that every server can restore.
         self._common_version = common_version
@@ -112,10 +115,29 @@ class Checkpointer:
         while self._pending is not None:
             await asyncio.wait([self._pending])
 
-    async def close(self) -> None:
-        """Save any unsaved state and shut down."""
+    async def save_last(self, error: ParamserverError) -> str:
+        """Save any unsaved state because a server is stopping, and describe the updates that are lost; usually empty.
+
+        With followers, the job's inbox is first closed with `error`, so that no update comes after the snapshot.
+        """
+        inbox = self._controller.inbox
+
+        def close_inbox() -> None:
+            self._is_still = True
+            inbox.close(error)
+
+        if self._remotes:
+            # This always raises, because closing the inbox fails its callers.
+            with suppress(ParamserverError):
+                await inbox.between_events(close_inbox)
         await self._pause()
-        await self.drop()
+        self._is_still = False
+        version = self._controller.engine.version
+        saved = max(self._common_version or 0, 0 if self._wal is None else self._wal.durable)
+        if not self._is_due() or saved >= version:
+            self._log_unsaved()
+            return ""
+        return f"{describe_unsaved(self._controller.job_id, version, saved)}: {self.error}"
 
     async def save_and_pause(self) -> None:
         """Save any unsaved state and pause snapshots until `resume`, so that another job can begin.
@@ -124,6 +146,7 @@ class Checkpointer:
             StateError: if the state cannot be saved, because the job's result would be lost.
         """
         await self._pause()
+        self._log_unsaved()
         if self._is_due():
             raise StateError(
                 f"the end of job {self._controller.job_id} is not on disk, so the server takes no other job: "
@@ -136,9 +159,11 @@ class Checkpointer:
         if self._is_due():
             self._start_snapshot()
             await self.until_idle()
+        self._cancel_timers()
+
+    def _log_unsaved(self) -> None:
         if self.error:
             log.error("the last state of job %s is not saved: %s", self._controller.job_id, self.error)
-        self._cancel_timers()
 
     def resume(self) -> None:
         """Continue after `save_and_pause`."""
@@ -237,9 +262,13 @@ class Checkpointer:
             self._became_due = True
             return self._pending
         taken_at = time.monotonic()
-        self._pending = pending = asyncio.ensure_future(self._write(self._controller.inbox.between_events(self._copy)))
+        copying = self._copy_now() if self._is_still else self._controller.inbox.between_events(self._copy)
+        self._pending = pending = asyncio.ensure_future(self._write(copying))
         pending.add_done_callback(lambda done: self._on_written(done, taken_at))
         return pending
+
+    async def _copy_now(self) -> tuple[Snapshot, list[Answer]]:
+        return self._copy()
 
     def _copy(self) -> tuple[Snapshot, list[Answer]]:
         """Copy this server's state, and tell the others to save theirs."""
@@ -252,7 +281,7 @@ class Checkpointer:
             self._wal.snapshot_begun()
         return snapshot, [remote.save(self._common_version) for remote in self._remotes]
 
-    async def _write(self, copying: asyncio.Future[tuple[Snapshot, list[Answer]]]) -> Saved:
+    async def _write(self, copying: Awaitable[tuple[Snapshot, list[Answer]]]) -> Saved:
         snapshot, answers = await copying
         for answer in answers:
             if error := (await answer).saved.error:
@@ -323,6 +352,11 @@ class Checkpointer:
             self._request()
 
 
+def describe_unsaved(job_id: str, version: int, saved: int) -> str:
+    """Say that a server stops at a later version of θ than the saved one."""
+    return f"job {job_id} has reached version {version}, but the updates after version {saved} are not saved"
+
+
 def describe_snapshot_error(error: BaseException) -> str:
     """Return the message for an error that has prevented a snapshot."""
-    return str(error) if isinstance(error, StateError) else f"no snapshot: {type(error).__name__}: {error}"
+    return str(error) if isinstance(error, ParamserverError) else f"no snapshot: {type(error).__name__}: {error}"

@@ -19,7 +19,7 @@ from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_reader import remove_segments
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.wire.errors import NotReady, NotSaved, StateError
+from paramserver.wire.errors import NotReady, NotSaved, ParamserverError, StateError
 from paramserver.wire.job.methods import Loader
 from paramserver.wire.limits import KEPT_JOBS
 
@@ -113,7 +113,7 @@ class Persistence:
         await checkpointer.drop()
 
     async def stop_saving(self) -> None:
-        """Take no further snapshot of the current job, because it is about to be rolled back."""
+        """Take no further snapshot of the current job, for example because it is about to be rolled back."""
         if self.checkpointer is not None:
             await self.checkpointer.drop()
             self.checkpointer = None
@@ -233,12 +233,13 @@ class Persistence:
         until = None if controller.wal is None else max(snapshot.version, controller.wal.durable)
         return replay_log(self._directory, snapshot, self._load, until)
 
+    async def save_last(self, error: ParamserverError) -> str:
+        """Save the job because a server is stopping; see `Checkpointer.save_last`."""
+        return "" if self.checkpointer is None else await self.checkpointer.save_last(error)
+
     async def close(self) -> None:
-        """Save any unsaved state before the process ends."""
-        checkpointer = self.checkpointer
-        self.checkpointer = None
-        if checkpointer is not None:
-            await checkpointer.close()
+        """Finish writing before the process ends."""
+        await self.stop_saving()
         await self.loop_states.close()
 
 

@@ -15,6 +15,7 @@ from paramserver.server.jobs.job_list import Caller, log_event
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.results import applied_steps
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost, NotAllowed, NotReady, RequestError, did_you_mean
 from paramserver.wire.job.identity import why_cannot_continue
 from paramserver.wire.job.length import has_more_time
@@ -209,6 +210,11 @@ class ProgramJobs:
         """Return the controller of a training job if it has started and not yet ended."""
         controller = self._running_job(job_id)
         return controller if isinstance(controller, Controller) else None
+
+    def rollback_of(self, job_id: str) -> pb.Rollback | None:
+        """Return how a job came back after the last restart; None unless it is the current one."""
+        controller = self._jobs.controller
+        return controller.rollback if isinstance(controller, Controller) and controller.job_id == job_id else None
 
     def _running_job(self, job_id: str) -> RunningJob | None:
         controller = self._jobs.controller

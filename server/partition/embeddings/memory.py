@@ -28,8 +28,9 @@ INDEX_GROWTH_BYTES = 16
 CHECK_EVERY_BYTES = 4_000_000
 
 ADVICE = (
-    "Continue on more servers, or limit the tables with server.table_max_rows. To keep the job's progress, set "
-    "the limit with `paramserver set`; see docs/large-data.md#large-models"
+    "Continue on more servers with `paramserver backup` and `paramserver restore --servers N` or, if `train` starts "
+    "them, with a higher --servers. Or limit the tables with server.table_max_rows; to keep the job's progress, set "
+    "the limit with `paramserver set`. See docs/large-data.md#large-models"
 )
 
 
@@ -108,8 +109,8 @@ def check_room(tables: Mapping[str, Contents]) -> None:
     if (free := available_bytes()) < needed:
         raise JobError(
             f"the server cannot restore the job: its {rows:,} table rows need {needed / 1e6:,.0f} MB of memory, "
-            f"but only {free / 1e6:,.0f} MB are free. Give it more memory, or use more servers; "
-            "see docs/large-data.md#large-models"
+            f"but only {free / 1e6:,.0f} MB are free. Give it more memory, or use more servers with `paramserver "
+            "restore --servers N`; see docs/operating.md#change-the-number-of-servers"
         )
 
 

@@ -21,6 +21,7 @@ from paramserver.cli.server_commands import (
     export,
     jobs,
     prioritize,
+    restore,
     resume,
     set_settings,
     status,
@@ -43,7 +44,7 @@ GROUPS = {
     "Scripts and clusters": ("launch", "check", "plan"),
     "Use a trained model": ("predict", "evaluate", "export"),
     "Watch a server": ("jobs", "status", "watch", "logs", "dashboard"),
-    "Control a server": ("stop", "resume", "delete", "set", "prioritize", "checkpoint", "backup", "key"),
+    "Control a server": ("stop", "resume", "delete", "set", "prioritize", "checkpoint", "backup", "restore", "key"),
 }
 
 
@@ -103,7 +104,7 @@ app.command(context_settings={"obj": make_loader})(serve)
 for _with_script in (launch, check):
     # Stop parsing options at the file name, so that the script can use the same option names.
     app.command(context_settings={"allow_interspersed_args": False})(_with_script)
-for _local in (demo, work, train, plan, predict, evaluate, dashboard):
+for _local in (demo, work, train, plan, predict, evaluate, dashboard, restore):
     app.command()(_local)
 for _remote in (export, jobs, status, watch, logs, stop, resume, delete, prioritize, checkpoint, backup):
     app.command()(_remote)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -19,6 +20,7 @@ from paramserver.client.connection.status import Status
 from paramserver.client.progress.words import format_count
 from paramserver.client.results import fetch_into_empty_folder
 from paramserver.training.client import RunClient
+from paramserver.training.directory.run_origin import read_origin
 from paramserver.training.progress.stderr import progress_on_stderr, transfers_on_stderr
 from paramserver.wire.command_line import server_option
 from paramserver.wire.errors import JobFailed, NotReady, RequestError
@@ -239,11 +241,55 @@ def backup(
 ) -> None:
     """Copy the keys, jobs and results of a running server.
 
-    This needs the server's own key. To restore the server, start it with a copy of the folder as its --state.
+    This needs the server's own key. `paramserver restore` prepares the backup for any number of servers.
     """
     with transfers_on_stderr():
         has_key = back_up(server, folder, TIMEOUT_S)
     print(f"the backup is in {folder}" + ("; it holds the server's key, so keep it secret" if has_key else ""))
+
+
+def restore(
+    backup: Annotated[Path, typer.Argument(metavar="BACKUP", help="A folder from `paramserver backup`.")],
+    state: Annotated[Path, typer.Argument(metavar="DIR", help="A new folder for the state of the servers.")],
+    servers: Annotated[
+        int | None,
+        typer.Option(min=1, max=1024, metavar="N", help="Number of servers.", show_default="as in the backup"),
+    ] = None,
+    job: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="JOB",
+            help="The name, id or run directory of a job to keep on another number of servers. Can be repeated.",
+            show_default="the only job with parameters",
+        ),
+    ] = None,
+) -> None:
+    """Turn a backup into the state directories of any number of servers.
+
+    This needs no running server, and leaves the backup unchanged.
+    """
+    from paramserver.server import restore as backups
+
+    with transfers_on_stderr():
+        restored = backups.restore(backup, state, servers, [_job_of_run(each) for each in job or ()])
+    count = len(restored.folders)
+    for name, version in restored.versions.items():
+        print(f"job {name} is ready for {format_count(count, 'server')}, at version {version}")
+    if restored.left_out:
+        print(f"warning: only the backup has the state of {', '.join(restored.left_out)}", file=sys.stderr)
+    print("start the server with:" if count == 1 else "copy each folder to its machine, and start its server with:")
+    for number, folder in enumerate(restored.folders):
+        partition = f" --partition {number}/{count}" if count > 1 else ""
+        peers = " --peers " + ",".join(f"HOST{other}:PORT" for other in range(1, count)) if count > 1 else ""
+        options = f"--state {shlex.quote(str(folder))}{partition}{'' if number else peers}"
+        print(f"  paramserver serve --listen HOST{number if count > 1 else ''}:PORT {options}")
+
+
+def _job_of_run(job: str) -> str:
+    """Return the id of the job in a run directory; anything else is returned as it is."""
+    with suppress(OSError, ValueError):
+        return read_origin(Path(job)).job_id
+    return job
 
 
 def checkpoint(server: Server = "") -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -118,10 +118,9 @@ class Calls:
         make_printable(response)
         return response
 
-    def running_clocks(self, job_id: str) -> Sequence[int]:
-        """Return the next step of each shard, as soon as the server answers; nothing unless the job is running."""
-        response = self._call(lambda: self._stub.PollProgram(pb.PollProgramRequest(job_id=job_id)))
-        return () if response.state in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED) else list(response.clock)
+    def poll_patiently(self, job_id: str) -> pb.PollProgramResponse:
+        """Return the state of a job, as soon as the server answers."""
+        return self._call(lambda: self._stub.PollProgram(pb.PollProgramRequest(job_id=job_id)))  # type: ignore[no-any-return]
 
     def stop(self, job_id: str, reason: str, leaving_rank: int | None) -> bool:
         """Stop a job, and return whether it has ended; see `StopProgramRequest`."""

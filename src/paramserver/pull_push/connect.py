@@ -51,6 +51,7 @@ def connect(
     steps: int | None = None,
     updates: int | None = None,
     finished_ok: bool = False,
+    repeat: bool = True,
     timeout_s: float = math.inf,
     **settings: Any,
 ) -> Connection:
@@ -90,6 +91,8 @@ def connect(
             slow worker. If the ranks have different data, add `weighted=True`; see docs/pull-push.md#sync-and-async.
         finished_ok: accept a job that is done or stopped; the loop then takes no step. For automatic restarts.
             It is always true under `paramserver launch`.
+        repeat: whether the loop can take a step again. If False, it raises `RolledBack` when a crash of a server has
+            undone steps, and `push` waits for the server's answer, so that a clean restart repeats none. Needs a rank.
         timeout_s: how long to wait for a server that does not answer, or for somebody else to create the job.
         **settings: keys of a job, such as `learning_rate`, `optimizer` and `mode`; see docs/pull-push.md#settings.
 
@@ -102,6 +105,11 @@ def connect(
     address = chosen_address(address)
     name = chosen_name(name)
     rank, workers = chosen_share(rank, workers)
+    if not repeat and rank is None:
+        raise RequestError(
+            "repeat=False cannot be combined with rank=None, where any worker may have to repeat another's step: give "
+            "each worker its own rank"
+        )
     finished_ok = finished_ok or is_launched()
     settings |= {"steps": steps, "updates": updates}
     settings = {key: value for key, value in settings.items() if value is not None}
@@ -127,7 +135,7 @@ def connect(
             initial_theta = dict(sorted(dense.items())) | rows
         session = SessionThread(address, _identity(job_id, job, rank), initial_theta, timeout_s)
         on_error.callback(session.close)
-        connection = Connection(calls, session, name, job_id, job, rank, dense)
+        connection = Connection(calls, session, name, job_id, job, rank, dense, repeat)
         on_error.pop_all()
     note_connected()
     return connection

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import atexit
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Self, SupportsFloat
 
@@ -24,8 +24,8 @@ from paramserver.pull_push.calls import Calls
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.pull_push.step_source import StepSource, is_same_step
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError
-from paramserver.wire.job.program import ends_by_rule, layout_of, ranks_may_leave, tables_of, why_invalid_push
+from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError, RolledBack
+from paramserver.wire.job.program import layout_of, ranks_may_leave, tables_of, why_invalid_push
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
@@ -58,6 +58,7 @@ class Connection:
         job: Job,
         rank: int | None,
         init: Mapping[str, Array] | None,
+        may_repeat: bool,
     ) -> None:
         self.rank = rank
         self.workers = job.data.shards
@@ -69,8 +70,9 @@ class Connection:
         #: The names of the dense tensors, in the order in which the program has given them.
         self._tensor_order = [tensor.name for tensor in layout_of(job).tensors] if init is None else list(init)
         self._init = init
+        self._may_repeat = may_repeat
         label = f"job {name}" if rank is None else f"job {name}, rank {rank}"
-        self._source = StepSource(calls, session, job_id, label, self._step_number, ends_by_rule(job))
+        self._source = StepSource(calls, session, job_id, job, label, self._step_number, may_repeat)
         #: The step that has arrived and is not pushed yet.
         self._step: Step | None = None
         #: When `steps` yielded `_step`; None if it has not.
@@ -97,6 +99,7 @@ class Connection:
         Raises:
             JobFailed: if the job fails, or the server has lost it.
             RequestError: if the previous step was not pushed.
+            RolledBack: with `repeat=False`, instead of going back. `pull`, `push` and `close` can raise it too.
         """
         if self._has_finished:
             self._source.warn("steps() yields nothing after the job's end. For several epochs, use one longer loop")
@@ -170,14 +173,17 @@ class Connection:
             self._is_obsolete = True
             return None
         if newest is not step:
-            # The connection was lost. A rank usually gets its step again, so the program need not notice.
-            if self._yielded_at is None or is_same_step(newest.assignment, step.assignment):
-                self._step = self._source.next_step()
-            else:
-                self._is_obsolete = True
+            self._replace_step(step, newest)
         if self._pulled_version is None and self._yielded_at is not None:
             self._pulled_version = newest.version
         return newest
+
+    def _replace_step(self, obsolete: Step, offered: Step | None) -> None:
+        """Continue after a lost connection. A rank usually gets its step again, so the program need not notice."""
+        if offered is not None and (self._yielded_at is None or is_same_step(offered.assignment, obsolete.assignment)):
+            self._step = self._source.next_step()
+        else:
+            self._is_obsolete = True
 
     def _pull_rows(self, wanted: Mapping[str, DistinctKeys]) -> dict[str, Array]:
         keys = {name: wanted[name].keys if name in wanted else NO_KEYS for name in self._tables}
@@ -187,7 +193,7 @@ class Connection:
             if self._yielded_at is None:
                 self._step = None
             else:
-                self._is_obsolete = True
+                self._replace_step(step, self._source.offered_step())
         try:
             rows, version = self._calls.read_rows(self._job_id, wanted)
         except NotReady:
@@ -202,8 +208,9 @@ class Connection:
     def push(self, gradient: Named | None, samples: int = 1, loss: SupportsFloat | None = None) -> None:
         """Send the gradient of the current step. You may change its arrays as soon as this returns.
 
-        With `durability="log"`, this returns when the gradient is on the server's disk. If a push does not count, for
-        example because the job was stopped meanwhile, a warning is logged.
+        With `durability="log"`, this returns when the gradient is on the server's disk. With `repeat=False`, it
+        returns when θ has been updated. If a push does not count, for example because the job was stopped meanwhile,
+        a warning is logged.
 
         Args:
             gradient: the mean gradient over the examples, with the names, shapes and dtype of θ. For a table, give
@@ -242,7 +249,7 @@ class Connection:
             copied, wanted = write_gradient(gradient, samples, loss, step.buffer.views, self._tables, dtype)
             self._step = self._yielded_at = None
             self._source.push(step, Push(copied, wanted, min(version, step.version), time.perf_counter() - yielded_at))
-            if self._job.server.durability != "log":
+            if self._may_repeat and self._job.server.durability != "log":
                 return
             self._source.wait_until_confirmed()
             step = self._source.repeated_step(step)
@@ -260,17 +267,24 @@ class Connection:
         self._stop(reason, leaving_rank=None)
 
     def _stop(self, reason: str, leaving_rank: int | None) -> None:
-        if self._source.end is None and (lost := self._describe_lost_pushes(self._calls.running_clocks(self._job_id))):
-            raise JobFailed(f"the server has lost {lost} in a crash, so the job is not stopped: run this worker again")
+        if self._source.end is None:
+            progress = self._calls.poll_patiently(self._job_id)
+            is_running = progress.state not in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED)
+            if is_running and (lost := self._describe_lost_pushes(progress)):
+                error_class = JobFailed if self._may_repeat else RolledBack
+                raise error_class(f"{lost}. So the job is not stopped: run this worker again")
         self._source.stop_and_wait(lambda: self._calls.stop(self._job_id, reason, leaving_rank), leaving_rank is None)
         # Drop any push that the rest of the loop body still makes.
         self._is_obsolete = True
 
-    def _describe_lost_pushes(self, clocks: Sequence[int]) -> str:
+    def _describe_lost_pushes(self, progress: pb.PollProgramResponse) -> str:
+        clocks = list(progress.clock)
         if not self._has_rank and self._job.train.mode == "sync":
             # Do not count the open round as lost: its pushes may still be in flight, and any worker can repeat them.
             clocks = [clock + 1 for clock in clocks]
-        return self._source.describe_lost_pushes(clocks)
+        if not (lost := self._source.describe_lost_pushes(clocks)):
+            return ""
+        return f"the server has lost {lost} in a crash, and θ {self._source.describe_rollback(progress.rollback)}"
 
     def close(self) -> None:
         """Leave the job, as the end of the `with` block does."""
@@ -295,8 +309,8 @@ class Connection:
         progress = self._calls.poll(self._job_id)
         if progress is None:
             self._source.warn("the server does not answer. If it has crashed, the pushes since its snapshot are lost")
-        elif lost := self._describe_lost_pushes(progress.clock):
-            self._source.warn(f"the server has lost {lost} in a crash")
+        elif lost := self._describe_lost_pushes(progress):
+            self._source.report_rollback(lost)
 
     def __enter__(self) -> Self:
         self._check_open()

@@ -10,7 +10,10 @@ from collections.abc import Callable, Mapping, Sequence
 from paramserver.pull_push.calls import Calls
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobFailed, ModelError, NotReady, ParamserverError
+from paramserver.wire.errors import JobFailed, ModelError, NotReady, ParamserverError, RolledBack
+from paramserver.wire.job.program import ends_by_rule
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import describe_rollback
 from paramserver.wire.security.printable import printable
 from paramserver.wire.tensors.embeddings import Keys
 from paramserver.wire.tensors.layout import Array
@@ -31,7 +34,7 @@ class StepSource:
     Args:
         label: begins each line of the log, such as "job line, rank 0".
         step_number: returns the number by which the program knows a step.
-        ends_by_rule: see `wire.job.program.ends_by_rule`.
+        may_repeat: if False, a rollback raises `RolledBack`, and so does every later wait.
     """
 
     def __init__(
@@ -39,16 +42,19 @@ class StepSource:
         calls: Calls,
         session: SessionThread,
         job_id: str,
+        job: Job,
         label: str,
         step_number: Callable[[pb.Assignment], int],
-        ends_by_rule: bool = False,
+        may_repeat: bool,
     ) -> None:
         self._calls = calls
         self._session = session
         self._job_id = job_id
         self._label = label
         self._step_number = step_number
-        self._ends_by_rule = ends_by_rule
+        self._ends_by_rule = ends_by_rule(job)
+        self._logs_pushes = job.server.durability == "log"
+        self._may_repeat = may_repeat
         #: Set once the job is done or stopped, and its result is saved.
         self.end: pb.PollProgramResponse | None = None
         #: The dense tensors of the result and their version, or why they cannot be read; None before the end.
@@ -63,8 +69,13 @@ class StepSource:
         self._last_pushes: dict[int, pb.Assignment] = {}
         #: Whether the server has rolled back to a snapshot, and the program has not yet begun to repeat its steps.
         self._has_rolled_back = False
-        #: The version of the last step.
+        #: The version of the last step, or the one after it once the server has applied that step's gradient.
         self._version = 0
+        self._is_push_empty = False
+        #: As of the last `JobStarted`, and as of the last step; None before the first.
+        self._rollback: pb.Rollback | None = None
+        self._reported_rollback: pb.Rollback | None = None
+        self._rollback_error: RolledBack | None = None
         self._rows: Rows | None = None
         self._refreshed: Refreshed | None = None
         #: True from the moment the session joins the job until a step arrives.
@@ -86,16 +97,17 @@ class StepSource:
 
     def next_step(self) -> Step | None:
         """Wait for the next step; return None if the job has ended. In mode sync, this is the barrier."""
-        self._wait_until_offered()
-        step = self._offered_step
+        step = self.offered_step()
         self._offered_step = None
         return step
 
-    def _wait_until_offered(self) -> None:
+    def offered_step(self) -> Step | None:
+        """Wait for the step that `next_step` returns next."""
         if self._paused_step is not None:
             self._session.request(self._paused_step, Ask.NEXT_STEP)
             self._paused_step = None
         self._wait(lambda: self._offered_step is not None)
+        return self._offered_step
 
     def give_back(self, step: Step) -> None:
         """Give up a step without pushing, so that it comes again with the newest θ."""
@@ -112,8 +124,7 @@ class StepSource:
         if self._refreshed is not None and not self._refreshed.is_obsolete:
             step.arrived_at = time.perf_counter()
             return step
-        self._wait_until_offered()
-        return self._offered_step
+        return self.offered_step()
 
     def pull_rows(self, step: Step, keys: Mapping[str, Keys]) -> dict[str, Array] | None:
         """Return the rows of these keys; None if the step has become obsolete."""
@@ -131,6 +142,7 @@ class StepSource:
         self._unconfirmed_push = self._last_pushes[step.assignment.shard] = step.assignment
         self._paused_step = None if step.is_in_round else step
         self._outcome = None
+        self._is_push_empty = not push.gradient.samples
         self._session.request(step, push)
 
     def wait_until_confirmed(self, timeout_s: float = math.inf) -> None:
@@ -177,7 +189,28 @@ class StepSource:
         """Log a line for the user."""
         log.warning("%s: %s", self._label, message)
 
+    def describe_rollback(self, rollback: pb.Rollback) -> str:
+        """Return the words that follow "θ" in a message about a rollback."""
+        lost_version = max(self._version, rollback.from_version)
+        if lost_version <= rollback.to_version:
+            # Only an empty push is lost.
+            return f"has gone back to the saved version {rollback.to_version}"
+        return describe_rollback(lost_version, rollback.to_version)
+
+    def report_rollback(self, message: str) -> None:
+        """Warn that a server has lost updates, or raise `RolledBack` if the program cannot repeat its steps."""
+        if self._may_repeat:
+            self.warn(message)
+            return
+        self._rollback_error = RolledBack(
+            f"{self._label}: {message}. With repeat=False, the loop ends here. To continue from the saved version, "
+            "connect again"
+        )
+        raise self._rollback_error
+
     def _wait(self, is_over: Callable[[], bool], timeout_s: float = math.inf) -> None:
+        if self._rollback_error is not None:
+            raise self._rollback_error
         began = time.monotonic()
         while not is_over() and self.end is None:
             event = self._session.next_event(min(POLL_INTERVAL_S, timeout_s))
@@ -207,12 +240,15 @@ class StepSource:
                 self.warn(printable(event.text))
             case pb.JobStarted():
                 self._has_just_joined = True
+                self._rollback = event.rollback
             case pb.JobEnded(status=pb.JOB_STATE_REFUSED):
                 raise JobFailed(printable(event.reason))
             case pb.Acknowledged() | pb.Refusal():
                 if self._unconfirmed_push is not None and is_same_step(event, self._unconfirmed_push):
                     self._unconfirmed_push = None
                     self._outcome = event
+                    if isinstance(event, pb.Acknowledged) and not self._is_push_empty:
+                        self._version += 1
                 if isinstance(event, pb.Refusal):
                     self._report_refusal(event)
 
@@ -220,9 +256,18 @@ class StepSource:
         """Warn about pushes that were lost with a connection. `step` is the first step after reconnecting."""
         number = self._step_number(step.assignment)
         last = self._last_pushes.get(step.assignment.shard)
-        if step.version < self._version or (last is not None and step.assignment.step < last.step):
-            self.warn(f"the server has gone back to its last snapshot, so the steps are repeated from step {number}")
+        rollback = self._rollback
+        assert rollback is not None
+        is_known_to_server = bool(rollback.from_version) and self._reported_rollback not in (None, rollback)
+        self._reported_rollback = rollback
+        # With the log, θ can be ahead of the disk, but only by pushes that are not confirmed yet.
+        is_logged = self._logs_pushes and not step.is_in_round
+        has_gone_back = not is_logged and (is_known_to_server or step.version < self._version)
+        was_acknowledged = isinstance(self._outcome, pb.Acknowledged) and is_same_step(self._outcome, step.assignment)
+        if has_gone_back or was_acknowledged or (last is not None and step.assignment.step < last.step):
             self._has_rolled_back = True
+            self._unconfirmed_push = None
+            self.report_rollback(f"θ {self.describe_rollback(rollback)}, so the next step is step {number}")
         elif last is not None and step.assignment.step == last.step:
             self.warn(f"the push of step {number} was lost with the connection, so it is repeated")
         elif self._unconfirmed_push is not None and self._unconfirmed_push.shard != step.assignment.shard:

@@ -10,7 +10,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class FollowRequest(_message.Message):
-    __slots__ = ("lead", "begin", "prepare", "apply", "change", "save", "capture", "over", "sum_up", "move", "keep", "check", "chunk", "keys", "discard")
+    __slots__ = ("lead", "begin", "prepare", "apply", "change", "save", "capture", "over", "sum_up", "move", "keep", "check", "chunk", "keys", "discard", "release")
     LEAD_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
@@ -26,6 +26,7 @@ class FollowRequest(_message.Message):
     CHUNK_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     DISCARD_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     lead: Lead
     begin: Begin
     prepare: Prepare
@@ -41,10 +42,11 @@ class FollowRequest(_message.Message):
     chunk: _common_pb2.SnapshotChunk
     keys: _admin_pb2.KeyEntries
     discard: Discard
-    def __init__(self, lead: _Optional[_Union[Lead, _Mapping]] = ..., begin: _Optional[_Union[Begin, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., apply: _Optional[_Union[Apply, _Mapping]] = ..., change: _Optional[_Union[Change, _Mapping]] = ..., save: _Optional[_Union[Save, _Mapping]] = ..., capture: _Optional[_Union[Capture, _Mapping]] = ..., over: _Optional[_Union[Over, _Mapping]] = ..., sum_up: _Optional[_Union[SumUp, _Mapping]] = ..., move: _Optional[_Union[_training_pb2.Move, _Mapping]] = ..., keep: _Optional[_Union[Keep, _Mapping]] = ..., check: _Optional[_Union[Check, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.SnapshotChunk, _Mapping]] = ..., keys: _Optional[_Union[_admin_pb2.KeyEntries, _Mapping]] = ..., discard: _Optional[_Union[Discard, _Mapping]] = ...) -> None: ...
+    release: Release
+    def __init__(self, lead: _Optional[_Union[Lead, _Mapping]] = ..., begin: _Optional[_Union[Begin, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., apply: _Optional[_Union[Apply, _Mapping]] = ..., change: _Optional[_Union[Change, _Mapping]] = ..., save: _Optional[_Union[Save, _Mapping]] = ..., capture: _Optional[_Union[Capture, _Mapping]] = ..., over: _Optional[_Union[Over, _Mapping]] = ..., sum_up: _Optional[_Union[SumUp, _Mapping]] = ..., move: _Optional[_Union[_training_pb2.Move, _Mapping]] = ..., keep: _Optional[_Union[Keep, _Mapping]] = ..., check: _Optional[_Union[Check, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.SnapshotChunk, _Mapping]] = ..., keys: _Optional[_Union[_admin_pb2.KeyEntries, _Mapping]] = ..., discard: _Optional[_Union[Discard, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ...) -> None: ...
 
 class FollowResponse(_message.Message):
-    __slots__ = ("following", "begun", "prepared", "initialised", "held", "bad", "saved", "beat", "sums", "broken", "moved", "logged", "checked", "received", "out_of_memory", "discarded")
+    __slots__ = ("following", "begun", "prepared", "initialised", "held", "bad", "saved", "beat", "sums", "broken", "moved", "logged", "checked", "received", "out_of_memory", "discarded", "stopping", "released")
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     BEGUN_FIELD_NUMBER: _ClassVar[int]
     PREPARED_FIELD_NUMBER: _ClassVar[int]
@@ -61,6 +63,8 @@ class FollowResponse(_message.Message):
     RECEIVED_FIELD_NUMBER: _ClassVar[int]
     OUT_OF_MEMORY_FIELD_NUMBER: _ClassVar[int]
     DISCARDED_FIELD_NUMBER: _ClassVar[int]
+    STOPPING_FIELD_NUMBER: _ClassVar[int]
+    RELEASED_FIELD_NUMBER: _ClassVar[int]
     following: Following
     begun: Begun
     prepared: Prepared
@@ -77,7 +81,9 @@ class FollowResponse(_message.Message):
     received: Received
     out_of_memory: _training_pb2.Failure
     discarded: Discarded
-    def __init__(self, following: _Optional[_Union[Following, _Mapping]] = ..., begun: _Optional[_Union[Begun, _Mapping]] = ..., prepared: _Optional[_Union[Prepared, _Mapping]] = ..., initialised: _Optional[_Union[Initialised, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., bad: _Optional[_Union[Bad, _Mapping]] = ..., saved: _Optional[_Union[Saved, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., sums: _Optional[_Union[Sums, _Mapping]] = ..., broken: _Optional[_Union[_training_pb2.Failure, _Mapping]] = ..., moved: _Optional[_Union[_training_pb2.Moved, _Mapping]] = ..., logged: _Optional[_Union[Logged, _Mapping]] = ..., checked: _Optional[_Union[Checked, _Mapping]] = ..., received: _Optional[_Union[Received, _Mapping]] = ..., out_of_memory: _Optional[_Union[_training_pb2.Failure, _Mapping]] = ..., discarded: _Optional[_Union[Discarded, _Mapping]] = ...) -> None: ...
+    stopping: Stopping
+    released: Released
+    def __init__(self, following: _Optional[_Union[Following, _Mapping]] = ..., begun: _Optional[_Union[Begun, _Mapping]] = ..., prepared: _Optional[_Union[Prepared, _Mapping]] = ..., initialised: _Optional[_Union[Initialised, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., bad: _Optional[_Union[Bad, _Mapping]] = ..., saved: _Optional[_Union[Saved, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., sums: _Optional[_Union[Sums, _Mapping]] = ..., broken: _Optional[_Union[_training_pb2.Failure, _Mapping]] = ..., moved: _Optional[_Union[_training_pb2.Moved, _Mapping]] = ..., logged: _Optional[_Union[Logged, _Mapping]] = ..., checked: _Optional[_Union[Checked, _Mapping]] = ..., received: _Optional[_Union[Received, _Mapping]] = ..., out_of_memory: _Optional[_Union[_training_pb2.Failure, _Mapping]] = ..., discarded: _Optional[_Union[Discarded, _Mapping]] = ..., stopping: _Optional[_Union[Stopping, _Mapping]] = ..., released: _Optional[_Union[Released, _Mapping]] = ...) -> None: ...
 
 class Lead(_message.Message):
     __slots__ = ("protocol", "partition", "partitions", "cluster")
@@ -92,18 +98,34 @@ class Lead(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., cluster: _Optional[bytes] = ...) -> None: ...
 
 class Following(_message.Message):
-    __slots__ = ("job_id", "versions", "port", "token", "reaches")
+    __slots__ = ("job_id", "versions", "port", "token", "reaches", "last_version")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     PORT_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     REACHES_FIELD_NUMBER: _ClassVar[int]
+    LAST_VERSION_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     versions: _containers.RepeatedScalarFieldContainer[int]
     port: int
     token: bytes
     reaches: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, job_id: _Optional[str] = ..., versions: _Optional[_Iterable[int]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., reaches: _Optional[_Iterable[int]] = ...) -> None: ...
+    last_version: int
+    def __init__(self, job_id: _Optional[str] = ..., versions: _Optional[_Iterable[int]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., reaches: _Optional[_Iterable[int]] = ..., last_version: _Optional[int] = ...) -> None: ...
+
+class Stopping(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class Release(_message.Message):
+    __slots__ = ("unsaved",)
+    UNSAVED_FIELD_NUMBER: _ClassVar[int]
+    unsaved: str
+    def __init__(self, unsaved: _Optional[str] = ...) -> None: ...
+
+class Released(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class Begin(_message.Message):
     __slots__ = ("job_id", "job_json", "version", "term", "changes_json", "total_steps", "best", "source", "owner", "keeps", "most_state_bytes")

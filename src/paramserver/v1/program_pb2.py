@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from paramserver.v1 import common_pb2 as paramserver_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cparamserver/v1/program.proto\x12\x0eparamserver.v1\x1a\x1bparamserver/v1/common.proto\"W\n\x12OpenProgramRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08job_json\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x13\n\x0b\x66inished_ok\x18\x04 \x01(\x08\"7\n\x13OpenProgramResponse\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x10\n\x08job_json\x18\x02 \x01(\t\"$\n\x12PollProgramRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\"]\n\x13PollProgramResponse\x12\'\n\x05state\x18\x01 \x01(\x0e\x32\x18.paramserver.v1.JobState\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\r\n\x05\x63lock\x18\x03 \x03(\x04\"n\n\x12StopProgramRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x19\n\x0cleaving_rank\x18\x04 \x01(\rH\x00\x88\x01\x01\x42\x0f\n\r_leaving_rank\"(\n\x13StopProgramResponse\x12\x11\n\thas_ended\x18\x01 \x01(\x08\x32\x98\x02\n\x0eProgramService\x12V\n\x0bOpenProgram\x12\".paramserver.v1.OpenProgramRequest\x1a#.paramserver.v1.OpenProgramResponse\x12V\n\x0bPollProgram\x12\".paramserver.v1.PollProgramRequest\x1a#.paramserver.v1.PollProgramResponse\x12V\n\x0bStopProgram\x12\".paramserver.v1.StopProgramRequest\x1a#.paramserver.v1.StopProgramResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cparamserver/v1/program.proto\x12\x0eparamserver.v1\x1a\x1bparamserver/v1/common.proto\"W\n\x12OpenProgramRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08job_json\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x13\n\x0b\x66inished_ok\x18\x04 \x01(\x08\"7\n\x13OpenProgramResponse\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x10\n\x08job_json\x18\x02 \x01(\t\"$\n\x12PollProgramRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\"\x89\x01\n\x13PollProgramResponse\x12\'\n\x05state\x18\x01 \x01(\x0e\x32\x18.paramserver.v1.JobState\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\r\n\x05\x63lock\x18\x03 \x03(\x04\x12*\n\x08rollback\x18\x04 \x01(\x0b\x32\x18.paramserver.v1.Rollback\"n\n\x12StopProgramRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x19\n\x0cleaving_rank\x18\x04 \x01(\rH\x00\x88\x01\x01\x42\x0f\n\r_leaving_rank\"(\n\x13StopProgramResponse\x12\x11\n\thas_ended\x18\x01 \x01(\x08\x32\x98\x02\n\x0eProgramService\x12V\n\x0bOpenProgram\x12\".paramserver.v1.OpenProgramRequest\x1a#.paramserver.v1.OpenProgramResponse\x12V\n\x0bPollProgram\x12\".paramserver.v1.PollProgramRequest\x1a#.paramserver.v1.PollProgramResponse\x12V\n\x0bStopProgram\x12\".paramserver.v1.StopProgramRequest\x1a#.paramserver.v1.StopProgramResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,12 +38,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_OPENPROGRAMRESPONSE']._serialized_end=221
   _globals['_POLLPROGRAMREQUEST']._serialized_start=223
   _globals['_POLLPROGRAMREQUEST']._serialized_end=259
-  _globals['_POLLPROGRAMRESPONSE']._serialized_start=261
-  _globals['_POLLPROGRAMRESPONSE']._serialized_end=354
-  _globals['_STOPPROGRAMREQUEST']._serialized_start=356
-  _globals['_STOPPROGRAMREQUEST']._serialized_end=466
-  _globals['_STOPPROGRAMRESPONSE']._serialized_start=468
-  _globals['_STOPPROGRAMRESPONSE']._serialized_end=508
-  _globals['_PROGRAMSERVICE']._serialized_start=511
-  _globals['_PROGRAMSERVICE']._serialized_end=791
+  _globals['_POLLPROGRAMRESPONSE']._serialized_start=262
+  _globals['_POLLPROGRAMRESPONSE']._serialized_end=399
+  _globals['_STOPPROGRAMREQUEST']._serialized_start=401
+  _globals['_STOPPROGRAMREQUEST']._serialized_end=511
+  _globals['_STOPPROGRAMRESPONSE']._serialized_start=513
+  _globals['_STOPPROGRAMRESPONSE']._serialized_end=553
+  _globals['_PROGRAMSERVICE']._serialized_start=556
+  _globals['_PROGRAMSERVICE']._serialized_end=836
 # @@protoc_insertion_point(module_scope)

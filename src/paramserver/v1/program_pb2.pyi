@@ -2,7 +2,7 @@ from paramserver.v1 import common_pb2 as _common_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Optional as _Optional, Union as _Union
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -33,14 +33,16 @@ class PollProgramRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ...) -> None: ...
 
 class PollProgramResponse(_message.Message):
-    __slots__ = ("state", "reason", "clock")
+    __slots__ = ("state", "reason", "clock", "rollback")
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     CLOCK_FIELD_NUMBER: _ClassVar[int]
+    ROLLBACK_FIELD_NUMBER: _ClassVar[int]
     state: _common_pb2.JobState
     reason: str
     clock: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., clock: _Optional[_Iterable[int]] = ...) -> None: ...
+    rollback: _common_pb2.Rollback
+    def __init__(self, state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., clock: _Optional[_Iterable[int]] = ..., rollback: _Optional[_Union[_common_pb2.Rollback, _Mapping]] = ...) -> None: ...
 
 class StopProgramRequest(_message.Message):
     __slots__ = ("job_id", "reason", "user", "leaving_rank")

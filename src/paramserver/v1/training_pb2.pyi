@@ -95,7 +95,7 @@ class ProbeResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("protocol", "worker", "host", "pid", "accepts", "site", "instance", "acknowledge", "bytes_per_s", "processes", "loop", "program", "partition", "partitions", "features", "job_id", "read_shards", "reading_s", "platform")
+    __slots__ = ("protocol", "worker", "host", "pid", "accepts", "site", "instance", "acknowledge", "bytes_per_s", "processes", "loop", "program", "partition", "partitions", "features", "job_id", "read_shards", "reading_s", "version", "platform")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
@@ -114,6 +114,7 @@ class Join(_message.Message):
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     READ_SHARDS_FIELD_NUMBER: _ClassVar[int]
     READING_S_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     PLATFORM_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     worker: str
@@ -133,8 +134,9 @@ class Join(_message.Message):
     job_id: str
     read_shards: _containers.RepeatedScalarFieldContainer[int]
     reading_s: float
+    version: int
     platform: _common_pb2.Platform
-    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., accepts: _Optional[_Iterable[int]] = ..., site: _Optional[str] = ..., instance: _Optional[int] = ..., acknowledge: bool = ..., bytes_per_s: _Optional[float] = ..., processes: _Optional[int] = ..., loop: _Optional[_Union[_script_pb2.Loop, _Mapping]] = ..., program: _Optional[str] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., read_shards: _Optional[_Iterable[int]] = ..., reading_s: _Optional[float] = ..., platform: _Optional[_Union[_common_pb2.Platform, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., accepts: _Optional[_Iterable[int]] = ..., site: _Optional[str] = ..., instance: _Optional[int] = ..., acknowledge: bool = ..., bytes_per_s: _Optional[float] = ..., processes: _Optional[int] = ..., loop: _Optional[_Union[_script_pb2.Loop, _Mapping]] = ..., program: _Optional[str] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., read_shards: _Optional[_Iterable[int]] = ..., reading_s: _Optional[float] = ..., version: _Optional[int] = ..., platform: _Optional[_Union[_common_pb2.Platform, _Mapping]] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("protocol", "chunk_bytes", "memory_secret", "port", "token", "cluster")
@@ -177,18 +179,20 @@ class Slot(_message.Message):
     def __init__(self, number: _Optional[int] = ..., memory: _Optional[int] = ...) -> None: ...
 
 class JobStarted(_message.Message):
-    __slots__ = ("job_id", "job_json", "heartbeat_s", "sampling_key", "admission")
+    __slots__ = ("job_id", "job_json", "heartbeat_s", "sampling_key", "admission", "rollback")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     JOB_JSON_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_S_FIELD_NUMBER: _ClassVar[int]
     SAMPLING_KEY_FIELD_NUMBER: _ClassVar[int]
     ADMISSION_FIELD_NUMBER: _ClassVar[int]
+    ROLLBACK_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
     heartbeat_s: float
     sampling_key: bytes
     admission: _script_pb2.Admission
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ..., admission: _Optional[_Union[_script_pb2.Admission, _Mapping]] = ...) -> None: ...
+    rollback: _common_pb2.Rollback
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ..., admission: _Optional[_Union[_script_pb2.Admission, _Mapping]] = ..., rollback: _Optional[_Union[_common_pb2.Rollback, _Mapping]] = ...) -> None: ...
 
 class PullWork(_message.Message):
     __slots__ = ("held", "job_id", "computing_s", "site", "version", "number")

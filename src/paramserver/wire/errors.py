@@ -12,6 +12,7 @@ ParamserverError
 ├── JobFailed               the job ran and failed: exit status 1
 │   ├── JobLost             the server does not have the job
 │   └── ScriptFailed        a launched process has failed
+├── RolledBack              a server has lost updates, and the program cannot repeat its steps
 ├── ProtocolError           a peer sent a message that breaks the protocol
 │   ├── TensorError         a tensor with a wrong shape, dtype, length or value
 │   └── PeerGone            a process that shared memory, or another server, is gone
@@ -82,6 +83,10 @@ class ScriptFailed(JobFailed):
     def __init__(self, message: str = "", status: int = 1) -> None:
         super().__init__(message)
         self.status = status
+
+
+class RolledBack(ParamserverError):
+    """θ has gone back to an earlier version, and the program has connected with `repeat=False`. The job continues."""
 
 
 class ProtocolError(ParamserverError):

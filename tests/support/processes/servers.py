@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from tests.support.processes.cluster import Cluster, Control, until
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.support.processes.forked import Process
 
 
@@ -47,6 +47,12 @@ class Servers:
         process.kill()
         process.wait()
         self.start(partition)
+
+    def stop(self, partition: int) -> int:
+        """End a server with SIGTERM, and return its exit status."""
+        process = self.controls[partition].process
+        process.terminate()
+        return process.wait(DEADLINE_S)
 
     def workers(self, *names: str, transport: str = "auto") -> list[Process]:
         started = [self.worker(name, transport) for name in names]

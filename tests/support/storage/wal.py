@@ -18,6 +18,7 @@ from paramserver.server.jobs.durability.recovery import replay_log
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.snapshots.snapshot import Snapshot
+from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
 from tests.support.server.in_process import Training, at_once
@@ -85,7 +86,8 @@ class Logged(Training):
             await super().train(*computes)
             await self.ended()
         finally:
-            await self.checkpointer.close()
+            await self.checkpointer.save_last(Unreachable("the test has ended"))
+            await self.checkpointer.drop()
             directory.close()
 
     async def ended(self) -> None:

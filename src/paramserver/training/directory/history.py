@@ -16,6 +16,9 @@ from paramserver.training.directory.files import HISTORY_FILE
 
 log = logging.getLogger(__name__)
 
+#: The end of the file that `last_step` reads. It holds many lines.
+_TAIL_BYTES = 1 << 16
+
 
 class HistoryFile:
     """The history of a run. A full disk does not end the training."""
@@ -36,6 +39,13 @@ class HistoryFile:
         """Create the file. Its existence shows that a server has the job; see `RunDirectory.was_submitted`."""
         with suppress(OSError):
             self._file.touch()
+
+    def last_step(self) -> int:
+        """Return the step of the last complete line; 0 if there is none."""
+        with suppress(OSError, ValueError, LookupError, TypeError, RecursionError), self._file.open("rb") as file:
+            file.seek(max(0, self._file.stat().st_size - _TAIL_BYTES))
+            return int(json.loads(file.read().split(b"\n")[-2])["step"])
+        return 0
 
     def append(self, points: Iterable[Point], validations: Iterable[Validation] = ()) -> None:
         """Append these entries, and those that earlier calls could not write."""

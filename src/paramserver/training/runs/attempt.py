@@ -162,7 +162,9 @@ class TrainingAttempt:
         if state is not None:
             self.adopt_state(state)
             resize(state, self._job.server.servers, method_loader(self._access))
-            self._log_continued(max((steps for _, steps in stored_jobs(state)), default=0))
+            # With the log, the server continues from a later step than that of its snapshot.
+            reached = 0 if self._job.server.durability == "log" else directory.history.last_step()
+            self._log_continued(max((steps for _, steps in stored_jobs(state)), default=0), reached)
         if state is None or not directory.has_snapshot:
             self._check_restart(f"{directory.path} has no snapshot")
         self.begin(workers, stored)
@@ -426,10 +428,12 @@ class TrainingAttempt:
                 self._open_test(status)
         return status
 
-    def _log_continued(self, steps: int) -> None:
-        if steps:
+    def _log_continued(self, steps: int, reached: int = 0) -> None:
+        """Say at which step the run continues, and whether it had `reached` a later one."""
+        if steps or reached:
             self._resumed_step = steps
-            log.warning("continuing the run in %s at step %d", self._result.run, steps)
+            lost = f"; it had reached step {reached}, which was not saved" if reached > steps else ""
+            log.warning("continuing the run in %s at step %d%s", self._result.run, steps, lost)
 
 
 def _cannot_write(status: Status, error: RequestError) -> RequestError:

@@ -48,3 +48,8 @@ def name_of_end(state: str, cause: str) -> str:
     A paused job was stopped with the cause `abandoned`, and continues when a worker returns.
     """
     return "paused" if cause == "abandoned" else state
+
+
+def describe_rollback(from_version: int, to_version: int) -> str:
+    """Return the words that follow the name of a job whose servers have returned to an earlier version of θ."""
+    return f"has gone back from version {from_version} to the saved version {to_version}"

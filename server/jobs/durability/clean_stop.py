@@ -1,0 +1,103 @@
+"""Saves a job on all servers before any one of them stops, because a snapshot needs every server's part."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.remote.remote_partition import RemotePartition
+from paramserver.server.controller.running_job import RunningJob
+from paramserver.server.jobs.durability.persistence import Persistence
+from paramserver.server.jobs.followers import Followers
+from paramserver.server.partition.store import Store
+from paramserver.wire.errors import ParamserverError, Unreachable
+
+log = logging.getLogger(__name__)
+
+#: How long a server that is stopping waits for the others, if its state is small.
+STOP_TIMEOUT_S = 15.0
+
+#: A large state adds the time in which this speed would move it. Several snapshots may be written one after another.
+_SLOWEST_BYTES_PER_S = 2e6
+
+
+def stop_timeout_s(store: Store | None) -> float:
+    """Return how long a server with this part of θ waits for the others when it stops."""
+    if store is None:
+        return STOP_TIMEOUT_S
+    # Count all of the dense θ, because the coordinator may hold all of it.
+    dense_bytes = store.layout.whole.size * store.theta.itemsize
+    table_bytes = 0 if store.tables is None else store.tables.nbytes
+    return STOP_TIMEOUT_S + (dense_bytes + table_bytes) / _SLOWEST_BYTES_PER_S
+
+
+class CleanStop:
+    """The coordinator's part in stopping a server, whether that is a follower or itself. Belongs to the event loop.
+
+    Args:
+        queue_lock: keeps the next job from starting; see `JobQueue.held`.
+        current: returns the current job.
+    """
+
+    def __init__(
+        self,
+        followers: Followers,
+        persistence: Persistence,
+        queue_lock: asyncio.Lock,
+        current: Callable[[], RunningJob | None],
+    ) -> None:
+        self._followers = followers
+        self._persistence = persistence
+        self._queue_lock = queue_lock
+        self._current = current
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def on_follower_stopping(self, remote: RemotePartition) -> None:
+        """Save the job, and then disconnect from all followers, which lets this one exit."""
+        error = Unreachable(f"{remote.name} was stopped")
+        if not self._followers.all_connected:
+            # Nothing has been trained since the servers last connected.
+            self._followers.reconnect(error)
+            return
+        task = asyncio.create_task(self._let_follower_stop(remote, error))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _let_follower_stop(self, remote: RemotePartition, error: Unreachable) -> None:
+        async with self._queue_lock:
+            if remote.broken.done():
+                return
+            if unsaved := await self._save(error):
+                log.error("%s", unsaved)
+            remote.disconnect(error)
+
+    async def stop_coordinator(self) -> str:
+        """Save the job before this process ends. Return a description of the updates that are lost; usually empty."""
+        async with self._queue_lock:
+            unsaved = await self._save(Unreachable("the server is shutting down"))
+            await self._persistence.close()
+        return unsaved
+
+    async def _save(self, error: Unreachable) -> str:
+        """Stop training with this error, save the job, and tell the followers the outcome."""
+        remotes = self._followers.remotes if self._followers.all_connected else []
+        controller = self._current()
+        timeout_s = stop_timeout_s(controller.store if isinstance(controller, Controller) else None)
+
+        def give_up() -> None:
+            late = " and ".join(remote.name for remote in remotes if remote.owes_answer) or "a server"
+            for remote in remotes:
+                remote.disconnect(Unreachable(f"{late} did not answer within {timeout_s:.0f} s"))
+
+        timer = asyncio.get_running_loop().call_later(timeout_s, give_up)
+        try:
+            unsaved = await self._persistence.save_last(error)
+            for answer in [remote.release(unsaved) for remote in remotes]:
+                with suppress(ParamserverError):
+                    await answer
+        finally:
+            timer.cancel()
+        return unsaved

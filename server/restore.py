@@ -1,0 +1,245 @@
+"""Turns a backup into the state directories of any number of servers, and leaves the backup unchanged.
+
+With another number of servers, only the chosen jobs keep their parameters, because dividing a large model takes long.
+Each job keeps its place: as the current job, in the queue, or among the earlier jobs. The others stay in the list of
+jobs, so that their programs get an error instead of starting again from the beginning.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from paramserver.server.jobs.job_list import JobList
+from paramserver.server.resize import newest_common_state
+from paramserver.server.storage.job_records import RECORDS_FILE, JobOutcome, JobRecord, JobRecords
+from paramserver.server.storage.state_directory import FINISHED_FOLDER, StateDirectory
+from paramserver.snapshots.files import folders_of
+from paramserver.snapshots.repartition import repartition, with_partitions
+from paramserver.snapshots.snapshot import Snapshot, versions_compatible
+from paramserver.system.disk import sync_folder
+from paramserver.system.new_files import PRIVATE_MODE, atomically
+from paramserver.system.temporary import TemporaryFolder
+from paramserver.wire.errors import JobError, RequestError, StateError, did_you_mean
+from paramserver.wire.job.methods import load_nothing
+from paramserver.wire.job.schema import Job
+from paramserver.wire.limits import MAX_FINISHED
+from paramserver.wire.security.backup_key import KEY_FILE, OLD_KEYS_FILE
+from paramserver.wire.versions import MARKER_FILE
+
+#: The entries of a state directory that depend on the number of servers.
+_DIVIDED_ENTRIES = ("*.safetensors", "*.log", "waiting-*", FINISHED_FOLDER, RECORDS_FILE)
+
+#: The entries that every server needs.
+_SHARED_ENTRIES = (MARKER_FILE, KEY_FILE, OLD_KEYS_FILE)
+
+
+class Restored(NamedTuple):
+    """The outcome of `restore`."""
+
+    #: The state directory of each server.
+    folders: list[Path]
+    #: The version of θ of each job that was divided, by its name.
+    versions: dict[str, int]
+    #: The names of the jobs whose parameters are only in the backup.
+    left_out: list[str]
+
+
+def restore(backup: Path, target: Path, servers: int | None = None, jobs: Sequence[str] = ()) -> Restored:
+    """Write the state of `servers` servers to a new folder, which appears only when it is complete and on disk.
+
+    Args:
+        servers: by default as many as in the backup. Then all jobs are kept.
+        jobs: the names or ids of the jobs to divide. May be empty if only one job has parameters.
+
+    Raises:
+        RequestError: if `target` exists, a job is unknown or needs a single server, or no job is chosen among several.
+        StateError: if the backup is incomplete or damaged, or `target` cannot be written.
+    """
+    if os.path.lexists(target):
+        raise RequestError(f"{target} exists already: name a new folder")
+    with ExitStack() as stack:
+        source = _Backup([stack.enter_context(closing(StateDirectory(each, read_only=True))) for each in _find(backup)])
+        servers = servers or len(source.directories)
+        chosen = [source.find(job) for job in jobs]
+        try:
+            folder = stack.enter_context(TemporaryFolder(target.parent))
+            if servers == len(source.directories):
+                for directory, copy in zip(source.directories, folders_of(folder, servers), strict=True):
+                    _copy(directory.path, copy)
+                outcome = Restored([], {}, [])
+            else:
+                outcome = _divide(source, chosen or source.only_job(), folders_of(folder, servers))
+            sync_folder(folder)
+            folder.rename(target)
+            sync_folder(target.parent)
+        except OSError as error:
+            raise StateError(f"{backup} cannot be restored as {target}: {error.strerror}") from None
+    return outcome._replace(folders=folders_of(target, servers))
+
+
+def _find(backup: Path) -> list[Path]:
+    """Return the state directories in a backup."""
+    numbers = [folder.name.removeprefix("server-") for folder in backup.glob("server-*")]
+    count = 1 + max((int(number) for number in numbers if number.isdecimal()), default=0)
+    folders = [backup / f"server-{number}" for number in range(count)] if numbers else [backup]
+    for folder in folders:
+        if not (folder / MARKER_FILE).is_file():
+            raise StateError(f"{folder} has no {MARKER_FILE}: name a complete folder from `paramserver backup`")
+    return folders
+
+
+class _Backup:
+    """The jobs in the state directories of all servers."""
+
+    def __init__(self, directories: Sequence[StateDirectory]) -> None:
+        self.directories = directories
+        first = directories[0]
+        #: The coordinator's newest snapshot of the current job; None if there is no such job.
+        self.current = first.pop_newest()
+        if self.current is not None and (servers := self.current.job.server.servers) != len(directories):
+            raise StateError(
+                f"{first.path} belongs to {servers} servers, but the backup has the state of {len(directories)}: name "
+                "a complete folder from `paramserver backup`"
+            )
+        self.job_list = JobList(first, self.current)
+        self.waiting_files = JobRecords(first)
+        self._finished = first.results()
+
+    def find(self, job: str) -> JobRecord:
+        if (record := self.job_list.get(self.job_list.id_of(job))) is None:
+            names = [each.name for each in self.job_list.records]
+            hint = did_you_mean(job, names) or "."
+            raise RequestError(f"the backup has no job {job!r}{hint} Its jobs are: {', '.join(names) or 'none'}")
+        return record
+
+    def only_job(self) -> list[JobRecord]:
+        """Return the job that has parameters, if there is one."""
+        records = [record for record in self.job_list.records if self.has_parameters(record)]
+        if len(records) > 1:
+            listed = ", ".join(f"{record.name} ({record.job_id})" for record in records)
+            raise RequestError(
+                f"the backup has several jobs, and only those that you choose are divided again. Add --job for each "
+                f"job to keep. From the oldest to the newest, they are: {listed}"
+            )
+        return records
+
+    def has_parameters(self, record: JobRecord) -> bool:
+        if record.waiting:
+            return self.waiting_files.read_snapshots(record.waiting[:1])[0].parameters is not None
+        if self.current is not None and self.current.job_id == record.job_id:
+            return self.current.parameters is not None
+        return record.job_id in self._finished
+
+    def snapshots(self, record: JobRecord) -> list[Snapshot]:
+        """Return a job's state at one version: a snapshot for each server, or only one if it has no parameters."""
+        if record.waiting:
+            return self.waiting_files.read_snapshots(record.waiting)
+        if self.current is not None and self.current.job_id == record.job_id:
+            return newest_common_state(self.directories, self.current, load_nothing) or [self.current]
+        parts = [part for each in self.directories if (part := each.read_finished(record.job_id)) is not None]
+        is_complete = len(parts) == len(self.directories) and parts[0].job.server.servers == len(parts)
+        if not is_complete or not all(versions_compatible(p.version, parts[0].version, p.job) for p in parts):
+            raise StateError(f"the backup lists job {record.name}, but not all servers had kept its parameters")
+        return parts
+
+
+def _divide(source: _Backup, chosen: Sequence[JobRecord], folders: Sequence[Path]) -> Restored:
+    """Fill the state directories of another number of servers."""
+    servers = len(folders)
+    first = source.directories[0].path
+    _copy(first, folders[0], [entry for pattern in _DIVIDED_ENTRIES for entry in first.glob(pattern)])
+    for folder in folders[1:]:
+        _copy(first, folder, [entry for entry in first.iterdir() if entry.name not in _SHARED_ENTRIES])
+    outcome = Restored([], {}, [])
+    with ExitStack() as stack:
+        directories = [stack.enter_context(closing(StateDirectory(folder, MAX_FINISHED))) for folder in folders]
+        records = {}
+        # The current job comes last, because writing a job moves the one before it to the earlier jobs.
+        for record in sorted(source.job_list.records, key=lambda each: each.job_id == source.job_list.current_id):
+            is_current = record.job_id == source.job_list.current_id
+            moved = None
+            if record in chosen:
+                snapshots = source.snapshots(record)
+                moved = _write(record, _for_servers(record, snapshots, folders), directories, is_current)
+                outcome.versions[record.name] = snapshots[0].version
+            elif source.has_parameters(record):
+                outcome.left_out.append(record.name)
+            elif record.waiting or is_current:
+                # A job that has not begun costs nothing to move, unless it needs a single server.
+                with suppress(JobError):
+                    moved = _write(
+                        record, _for_servers(record, source.snapshots(record), folders), directories, is_current
+                    )
+                if moved is None:
+                    outcome.left_out.append(record.name)
+            records[record.job_id] = _with_servers(moved or _left_out(record, source), servers)
+        JobRecords(directories[0]).write([records[record.job_id] for record in source.job_list.records])
+    return outcome
+
+
+def _for_servers(record: JobRecord, snapshots: Sequence[Snapshot], folders: Sequence[Path]) -> list[Snapshot]:
+    """Return a job's snapshots for the servers with these state directories."""
+    first = snapshots[0]
+    try:
+        if first.job.is_script:
+            raise JobError("a script needs a single server")
+        with_partitions(first.current_job, len(folders))
+    except JobError as error:
+        raise JobError(f"job {record.name} cannot move to {len(folders)} servers: {error}") from None
+    if first.parameters is None:
+        return [replace(first, job=with_partitions(first.job, len(folders)))]
+    return repartition(snapshots, len(folders), folders[0].parent)
+
+
+def _write(
+    record: JobRecord, snapshots: Sequence[Snapshot], directories: Sequence[StateDirectory], is_current: bool
+) -> JobRecord:
+    """Save a job where the backup had it, and return its new record."""
+    if record.waiting:
+        return record.model_copy(update={"waiting": JobRecords(directories[0]).write_snapshots(snapshots)})
+    for directory, snapshot in zip(directories, snapshots, strict=False):
+        directory.begin(snapshot)
+        if not is_current:
+            directory.clear()
+    return record
+
+
+def _left_out(record: JobRecord, source: _Backup) -> JobRecord:
+    """Return the record of a job without its parameters. If the job had not ended, it is stopped."""
+    if record.waiting:
+        steps = source.waiting_files.read_snapshots(record.waiting[:1])[0].finished_steps
+    elif source.current is not None and source.current.job_id == record.job_id:
+        steps = source.current.finished_steps
+    else:
+        return record
+    end = JobOutcome("stopped", "it was left out when a backup was restored on another number of servers")
+    return record.model_copy(update={"waiting": (), "failure": None, "end": end, "steps": max(0, steps)})
+
+
+def _with_servers(record: JobRecord, servers: int) -> JobRecord:
+    """Return a record whose settings are for this number of servers, if they can be."""
+    if record.job_json:
+        with suppress(JobError):
+            job = with_partitions(Job.from_json(record.job_json), servers)
+            return record.model_copy(update={"job_json": job.to_json()})
+    return record
+
+
+def _copy(source: Path, target: Path, excluded: Collection[Path] = ()) -> None:
+    """Copy a folder durably, so that only this user can read it."""
+    target.mkdir(mode=0o700, exist_ok=True)
+    for entry in source.iterdir():
+        if entry in excluded:
+            continue
+        if entry.is_dir():
+            _copy(entry, target / entry.name)
+        else:
+            with entry.open("rb") as original, atomically(target / entry.name, PRIVATE_MODE) as copy:
+                shutil.copyfileobj(original, copy)
+    sync_folder(target)
