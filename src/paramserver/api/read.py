@@ -42,8 +42,10 @@ def read(
 
     Returns:
         With `rows`, an array of the shape `(*keys.shape, dim)` for each of these tables. Otherwise all tensors, and for
-        each table `t` the rows that it stores: `t.keys`, shape (n,), and `t.rows`, shape (n, dim). Large tables are
-        read-only views of a temporary file, so they need not fit in memory.
+        each table `t` the rows that it stores: `t.keys`, shape (n,), and `t.rows`, shape (n, dim). If the job has
+        `table_max_age` or `table_max_rows`, `t.versions`, shape (n,), says when each row was last updated. The
+        optimizer's state is not included. Large tables are read-only views of a temporary file, so they need not fit
+        in memory.
 
     Raises:
         JobFailed: if the server does not have the job.

@@ -16,7 +16,15 @@ from paramserver.system.mapped_files import mapping_of, row_blocks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, NotFinite, RequestError, did_you_mean
 from paramserver.wire.limits import MAX_PROGRAM_SAMPLES, MAX_SELECTED_KEYS
-from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, is_ascending, tensor_names, versions_name
+from paramserver.wire.tensors.embeddings import (
+    Keys,
+    Table,
+    TableRows,
+    check_versions,
+    is_ascending,
+    tensor_names,
+    versions_name,
+)
 from paramserver.wire.tensors.layout import Array, is_finite
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
 from paramserver.worker.exchange.gradient import Gradient
@@ -74,12 +82,12 @@ def dtype_of(init: Mapping[str, Any], tables: Collection[str]) -> str:
 def first_parameters(
     init: Mapping[str, Any], tables: Mapping[str, Table], dtype: str
 ) -> tuple[dict[str, Array], dict[str, Array]]:
-    """Return copies of the dense tensors in `init`, and of the keys and rows with which each table starts.
+    """Return copies of the dense tensors in `init`, and of the keys, rows and versions with which each table starts.
 
     Sorted rows in a read-only file are not copied.
 
     Raises:
-        RequestError: if a value is not a finite number, or rows do not fit their table.
+        RequestError: if a value is not a finite number, or rows or versions do not fit their table.
     """
     rest = dict(init)
     rows: dict[str, Array] = {}
@@ -94,15 +102,26 @@ def first_parameters(
                 _finite_copy(rows_name, values[block], dtype)
         else:
             values = _finite_copy(rows_name, values, dtype)
-        # Drop the row versions that `read` also returns, because they are meaningless in another job.
-        rest.pop(versions_name(name), None)
         if keys.ndim != 1 or values.shape != (keys.size, table.dim) or not _are_distinct(keys):
             raise RequestError(
                 f"in init, {keys_name!r} has the shape {keys.shape} and {rows_name!r} has {values.shape}, but the "
                 f"table needs n different keys, and rows of the shape (n, {table.dim})"
             )
-        rows |= TableRows(keys, values).in_order().tensors(name)
+        versions = rest.pop(versions_name(name), None)
+        if versions is not None:
+            versions = _checked_versions(name, keys, versions)
+        rows |= TableRows(keys, values, versions).in_order().tensors(name)
     return {name: _finite_copy(name, value, dtype) for name, value in rest.items()}, rows
+
+
+def _checked_versions(table: str, keys: Keys, versions: Any) -> Array:
+    """Return the versions of the rows' last updates as int64. They are copied unless they are in a read-only file."""
+    array = _as_numeric_array(f"init {versions_name(table)!r}", versions)
+    # An empty list has no integer type.
+    if np.can_cast(array.dtype, np.int64) or not array.size:
+        array = array.astype(np.int64, copy=not _is_on_disk(array))
+    check_versions("init", table, keys, array)
+    return array
 
 
 def _is_on_disk(value: Any) -> bool:

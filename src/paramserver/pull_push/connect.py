@@ -83,7 +83,7 @@ def connect(
         workers: the number of ranks. With `rank=None`, the maximum number that compute at the same time.
         init: the first θ, as arrays by name, all float32 or all float64, or PyTorch's `named_parameters()`. In mode
             sync, the values of rank 0 count; otherwise, the first to arrive. `t.keys` and `t.rows` are the first rows
-            of a table `t`.
+            of a table `t`. With `t.versions` from `read`, the rows keep their ages. The optimizer always starts afresh.
         tables: embedding tables by name, whose rows are pulled and pushed by key.
         steps: the number of steps of each rank. Without it and `updates`, the job runs until it is stopped. A higher
             number extends a job.

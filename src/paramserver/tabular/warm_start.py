@@ -37,7 +37,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ModelError, RequestError, how_to_set
 from paramserver.wire.job.schema import Job, named_arrays
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.tensors.embeddings import Keys, Table, is_ascending, tensor_names, versions_name
+from paramserver.wire.tensors.embeddings import Keys, Table, check_versions, is_ascending, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.versions import FORMAT_FILE
 
@@ -148,7 +148,8 @@ class WarmStart(NamedTuple):
             theta[keys] = start[keys]
             theta[rows] = self._checked_rows(name, table, start[keys], start[rows])
             if (versions := start.get(versions_name(name))) is not None:
-                theta[versions_name(name)] = self._checked_versions(name, start[keys], versions)
+                check_versions(str(self), name, start[keys], versions)
+                theta[versions_name(name)] = versions
         return theta
 
     def _checked_rows(self, name: str, table: Table, keys: Keys, rows: Array) -> Array:
@@ -163,15 +164,6 @@ class WarmStart(NamedTuple):
                 f"ascending keys (n,) and rows (n, {' or '.join(map(str, sorted(allowed)))}) are expected"
             )
         return rows
-
-    def _checked_versions(self, name: str, keys: Keys, versions: Array) -> Array:
-        """Return the versions of the rows' last updates."""
-        if versions.shape != keys.shape or versions.dtype != np.int64:
-            raise ModelError(
-                f"{self}: table {name!r} has {keys.size} keys, but {versions.dtype} versions of shape "
-                f"{versions.shape}: give one int64 for each key, or remove {versions_name(name)!r}"
-            )
-        return versions
 
     def __str__(self) -> str:
         if not self.name:

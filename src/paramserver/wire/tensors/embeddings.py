@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from paramserver.system.mapped_files import Content, expect_random_reads, is_large, is_mapped, row_blocks
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobError, RequestError, TensorError
+from paramserver.wire.errors import JobError, ModelError, RequestError, TensorError
 from paramserver.wire.job.schema import KEYS, Job
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.job.setting import ONLINE, SERVER
@@ -249,6 +249,19 @@ def without_tables(theta: Mapping[str, Array], tables: Iterable[str]) -> dict[st
 def versions_name(table: str) -> str:
     """Return the name of `TableRows.versions` among the tensors of θ."""
     return f"{table}.versions"
+
+
+def check_versions(origin: str, table: str, keys: Keys, versions: Array) -> None:
+    """Check the `TableRows.versions` with which a job starts. `origin` names their source in the error.
+
+    Raises:
+        ModelError: unless there is one int64 for each key.
+    """
+    if versions.shape != keys.shape or versions.dtype != np.int64:
+        raise ModelError(
+            f"{origin}: table {table!r} has {keys.size} keys, but {versions.dtype} versions of shape "
+            f"{versions.shape}: give one int64 for each key, or remove {versions_name(table)!r}"
+        )
 
 
 def mix(words: Words) -> Words:
