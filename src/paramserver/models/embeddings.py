@@ -24,6 +24,7 @@ from paramserver.wire.tensors.embeddings import (
     versions_name,
 )
 from paramserver.wire.tensors.layout import Array
+from paramserver.wire.tensors.overwrites import guarded, unchanged
 
 #: The name of the placeholder tensor of a model that has only embedding tables.
 PLACEHOLDER = "without_tables"
@@ -98,10 +99,14 @@ class StoredTable:
 
     def __getitem__(self, keys: Keys) -> Array:
         """Return the rows of keys of any shape, and read no others. A key that is not stored gets its initial row."""
-        rows = look_up_rows(self.seed, self.name, self.table, TableRows(self.keys, self.rows), keys.ravel())
+        with unchanged([self.keys, self.rows]):
+            rows = look_up_rows(self.seed, self.name, self.table, TableRows(self.keys, self.rows), keys.ravel())
         # A page fault also maps the neighbours of its page, so a few thousand rows would map most of a table.
         release_pages(self.rows)
         return rows.reshape(*keys.shape, self.table.dim)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return guarded(vars(self))
 
 
 def with_stored_tables(tables: Mapping[str, Table], theta: Mapping[str, Array], seed: int) -> dict[str, Any]:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import mmap
 import os
 import sys
-from collections.abc import Iterator
+import weakref
+import zlib
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
@@ -22,6 +24,12 @@ MIN_MAPPED_BYTES = 1 << 24
 #: Large arrays are read, copied and written in blocks of about this size.
 BLOCK_BYTES = 1 << 22
 
+#: The checksum of a mapped file covers this many evenly spaced samples, because the whole file may be huge.
+SAMPLE_COUNT = 256
+
+#: The size of each sample. Files of up to 32 MiB are covered completely.
+SAMPLE_BYTES = 1 << 17
+
 #: The bytes of a file.
 Content = bytes | memoryview | mmap.mmap
 
@@ -33,6 +41,50 @@ class MappedFile(mmap.mmap):
     path: Path | None = None
     #: Changes when the file is replaced or written to.
     fingerprint: tuple[int, ...] = ()
+
+    def watch(self, path: Path, file: BinaryIO) -> None:
+        """Record the name and the state of the open file, for `is_overwritten`."""
+        # Keep a descriptor, because the path may later name another file, or none.
+        self._descriptor = os.dup(file.fileno())
+        weakref.finalize(self, os.close, self._descriptor).atexit = False
+        stat = os.fstat(self._descriptor)
+        self.path = path.absolute()
+        self.fingerprint = _fingerprint(stat)
+        self._verified_ctime_ns = stat.st_ctime_ns
+        self._checksum = _sampled_checksum(self._descriptor, len(self))
+
+    def is_overwritten(self) -> bool:
+        """Return whether the file was written to since `watch`. This usually costs one system call.
+
+        A new modification time counts as a write, because only reading the whole file could rule one out.
+        """
+        try:
+            stat = os.fstat(self._descriptor)
+            if _fingerprint(stat) != self.fingerprint:
+                return True
+            # `cp -p` can restore the modification time, but not the ctime. Renaming, linking and `chmod` also change
+            # the ctime, so the content has to decide.
+            if stat.st_ctime_ns != self._verified_ctime_ns:
+                if _sampled_checksum(self._descriptor, len(self)) != self._checksum:
+                    return True
+                self._verified_ctime_ns = stat.st_ctime_ns
+        except OSError:
+            # A network file system has lost the file, so reading the mapping would kill the process.
+            return True
+        return False
+
+
+def _fingerprint(stat: os.stat_result) -> tuple[int, ...]:
+    return stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns
+
+
+def _sampled_checksum(descriptor: int, size: int) -> int:
+    """Return a checksum of samples of a file. Threads and forked processes can share the descriptor."""
+    assert sys.platform != "win32"
+    checksum = 0
+    for offset in range(0, size, max(SAMPLE_BYTES, size // SAMPLE_COUNT)):
+        checksum = zlib.crc32(os.pread(descriptor, min(SAMPLE_BYTES, size - offset), offset), checksum)
+    return checksum
 
 
 def is_large(nbytes: int) -> bool:
@@ -53,10 +105,8 @@ def content_of(path: Path) -> Content:
     if not KEEPS_OPEN_FILES or not is_large(path.stat().st_size):
         return path.read_bytes()
     with path.open("rb") as file:
-        stat = os.fstat(file.fileno())
         mapping = map_file(file)
-    mapping.path = path.absolute()
-    mapping.fingerprint = stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns
+        mapping.watch(path, file)
     return mapping
 
 
@@ -71,6 +121,11 @@ def mapping_of(array: NDArray[Any]) -> mmap.mmap | None:
 def is_mapped(array: NDArray[Any]) -> bool:
     """Return whether an array is a view of a `MappedFile`."""
     return isinstance(mapping_of(array), MappedFile)
+
+
+def named_mappings(arrays: Iterable[Any]) -> set[MappedFile]:
+    """Return the files from `content_of` of which these arrays are views. Nobody can write to a file without a name."""
+    return {each for each in map(mapping_of, arrays) if isinstance(each, MappedFile) and each.path is not None}
 
 
 class FileView(NamedTuple):

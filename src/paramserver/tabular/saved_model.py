@@ -32,6 +32,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.progress import reading
 from paramserver.wire.tensors.embeddings import load_tensors
 from paramserver.wire.tensors.layout import Array
+from paramserver.wire.tensors.overwrites import unchanged
 from paramserver.wire.tensors.tensor_file import file_pieces, make_header
 from paramserver.wire.versions import check_folder
 
@@ -152,12 +153,12 @@ def write_theta(path: Path, theta: Mapping[str, NDArray[Any]]) -> None:
     """Write named tensors as `.npz` or `.safetensors`, by the extension of `path`. The same θ gives the same bytes.
 
     Raises:
-        RequestError: if the extension is unknown or the file cannot be written.
+        RequestError: if the extension is unknown, the file cannot be written, or θ is from an overwritten file.
     """
     check_format(path)
     remove_unfinished(path)
     try:
-        with atomically(path) as file:
+        with atomically(path) as file, unchanged(theta.values()):
             _FORMATS[path.suffix](file, theta)
     except OSError as error:
         raise RequestError(f"{path}: cannot be written: {error.strerror or error}") from None

@@ -31,6 +31,7 @@ from paramserver.training.settings.private_calls import PrivateCall, check_separ
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.optimizer_section import OPTIMIZERS
 from paramserver.wire.job.privacy import REPEATED_ROWS
+from paramserver.wire.tensors.overwrites import unchanged
 from paramserver.wire.transport.address import Server
 
 
@@ -155,7 +156,8 @@ def load(
     if trained is None or not isinstance(trained.model, TorchModule):
         description = "no trained model" if trained is None else f"a {type(trained.model).__name__}"
         raise RequestError(f"the run has {description}, and not a module of PyTorch")
-    module = trained.model.trained(trained.theta, trained.job.train.seed)
+    with unchanged(trained.theta.values()):
+        module = trained.model.trained(trained.theta, trained.job.train.seed)
     if trained.job.privacy is not None:
         remember(trainable(module), None if server is not None or isinstance(run, Result) else run)
     return module

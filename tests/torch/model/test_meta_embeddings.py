@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import pickle
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -15,10 +16,12 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 from torch import nn  # noqa: E402
 
 import paramserver as ps  # noqa: E402
+from paramserver.system.disk import KEEPS_OPEN_FILES  # noqa: E402
 from paramserver.torch import Model, load  # noqa: E402
 from paramserver.torch.model.module import TorchModule  # noqa: E402
 from paramserver.wire.tensors.embeddings import Table, initial_rows  # noqa: E402
 from tests.support.processes.cluster import Cluster  # noqa: E402
+from tests.support.storage.small_files import treat_all_as_large  # noqa: E402
 
 HUGE = 10**10
 RNG = np.random.default_rng(0)
@@ -97,6 +100,24 @@ def test_ten_billion_rows_train_and_predict_and_the_module_stays_unchanged(tmp_p
     assert not load(result).user(torch.tensor([0])).any()
     with pytest.raises(ps.ParamserverError, match=r"user reads its rows from a trained model.*start="):
         ps.train(loaded, DATA, **SETTINGS)
+
+
+@pytest.mark.skipif(not KEEPS_OPEN_FILES, reason="Windows reads every model into memory")
+def test_a_loaded_module_raises_once_its_file_is_overwritten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    treat_all_as_large(monkeypatch)
+    result = ps.train(Net(), DATA, run=tmp_path, **SETTINGS)
+    module = load(tmp_path, Net)
+    model = ps.load(tmp_path, Net)
+    x = torch.from_numpy(DATA[0])
+    expected = module(x)
+    pickled = pickle.dumps(module)
+    (tmp_path / "theta.safetensors").write_bytes(b"")
+    for use in (lambda: module(x), lambda: pickle.dumps(module), lambda: model.predict(IDS)):
+        with pytest.raises(ps.ModelError, match=r"theta\.safetensors was overwritten"):
+            use()
+    assert torch.equal(pickle.loads(pickled)(x), expected)
+    # The run wrote the file again to add the module's buffers, so its result reads another file.
+    assert torch.equal(load(result)(x), expected)
 
 
 def test_validation_pulls_the_rows_of_one_block_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,6 +26,7 @@ from paramserver.wire.errors import NotReady
 from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.logs import warn_once
 from paramserver.wire.statistics.score_sums import TOLERATED_AUC_ERROR
+from paramserver.wire.tensors.overwrites import unchanged
 
 log = logging.getLogger(__name__)
 
@@ -86,12 +87,13 @@ def score(
     with_loss = with_loss or reads_examples(model)
     total = ScoreTotal()
     for batch in blocks:
-        params = with_rows(model, theta, batch, seed)
-        if with_loss:
-            loss, scores = evaluate_model(model, params, batch)
-        else:
-            scores = metrics(model, params, batch)
-            loss = math.nan if scores else loss_of(model, params, batch)
+        with unchanged(theta.values()):
+            params = with_rows(model, theta, batch, seed)
+            if with_loss:
+                loss, scores = evaluate_model(model, params, batch)
+            else:
+                scores = metrics(model, params, batch)
+                loss = math.nan if scores else loss_of(model, params, batch)
         total.add(loss, scores, batch)
     if total.auc_error > TOLERATED_AUC_ERROR:
         warn_once(

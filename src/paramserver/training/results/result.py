@@ -221,11 +221,12 @@ def read_result(run: Path, job: Job, model: Model) -> Result:
     _, encoding, theta = read_saved(run)
     try:
         notes = tuple(json.loads((run / DATA_FILE).read_text(encoding="utf-8"))["notes"])
+        trained = TrainedModel(model, job, encoding, theta)
         return replace(
             _read_summary(run, job),
-            theta=theta,
+            theta=trained.theta,
             data=replace(TrainingData.from_encoding(job, encoding), notes=notes),
-            model=TrainedModel(model, job, encoding, theta),
+            model=trained,
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise RequestError(

@@ -55,6 +55,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.security.key_search import key_search
 from paramserver.wire.statistics.labels import labels_of
 from paramserver.wire.tensors.layout import Array
+from paramserver.wire.tensors.overwrites import guarded, unchanged
 from paramserver.wire.versions import FORMAT_FILE, check_folder, write_format
 from paramserver.worker.data.examples import are_read_by_model, batch_of
 
@@ -90,6 +91,9 @@ class TrainedModel:
     New data can be an array, a scipy matrix, a pandas, polars or pyarrow table, or the name of a file. If the new data
     and the training data both have column names, columns are matched by name, and additional columns are ignored.
 
+    A large model reads its parameters from its file as it needs them. If that file is overwritten, using the model
+    raises `ModelError`; see docs/large-data.md#replacing-a-model-that-is-in-use.
+
     Example:
         >>> import paramserver as ps
         >>> X, y = [[1.0], [2.0], [8.0], [9.0]], ["small", "small", "large", "large"]
@@ -107,7 +111,7 @@ class TrainedModel:
         self.model = model
         self.job = job
         #: The parameters by name. A built-in linear model's weights apply to the original, unscaled features.
-        self.theta = theta
+        self.theta = guarded(theta)
         self._encoding = encoding
 
     @property
@@ -230,9 +234,10 @@ class TrainedModel:
             dict(zip(columns, ([_id_text(user)] * len(candidates), candidates.tolist()), strict=True))
         ).ravel()
         keys = hash_categories(columns[1], candidates.tolist())
-        known = self.theta["factors.keys"]
-        row_indices = np.minimum(np.searchsorted(known, keys), len(known) - 1)
-        evidence = self.model.evidence(self.theta["factors.rows"][row_indices])  # type: ignore[attr-defined]
+        with unchanged(self.theta.values()):
+            known = self.theta["factors.keys"]
+            row_indices = np.minimum(np.searchsorted(known, keys), len(known) - 1)
+            evidence = self.model.evidence(self.theta["factors.rows"][row_indices])  # type: ignore[attr-defined]
         ratings = stats.rows * evidence / evidence.sum()
         values = (values - self.theta["mean"]) * ratings / (ratings + PRIOR_RATING_COUNT)
         best = candidates[np.argsort(-values, kind="stable")[:n]]
@@ -278,7 +283,8 @@ class TrainedModel:
             raise ModelError(
                 f"{self.job.task.name} has no coefficients; linear_regression and logistic_regression have them"
             )
-        w, b = (self.theta[name].astype(np.float64) for name in ("w", "b"))
+        with unchanged(self.theta.values()):
+            w, b = (self.theta[name].astype(np.float64) for name in ("w", "b"))
         return w.reshape(len(w), -1), b
 
     def evaluate(self, data: Any) -> dict[str, float]:
@@ -356,8 +362,10 @@ class TrainedModel:
             raise ModelError(f"{type(self.model).__name__} has no method {method!r}")
         theta = self._training_theta
         for batch in self._blocks_without_labels(x):
-            params = with_rows(self.model, theta, batch, self.job.train.seed)
-            output = np.asarray(call(self.model, method, params, batch))
+            with unchanged(theta.values()):
+                params = with_rows(self.model, theta, batch, self.job.train.seed)
+                # Copy the output, because a model may return a view of its parameters.
+                output = np.asarray(call(self.model, method, params, batch)).copy()
             if batch.examples is None and output.shape[:1] != (batch.n,):
                 raise ModelError(f"{method} returned shape {output.shape} for {batch.n} rows")
             yield output
@@ -384,7 +392,8 @@ class TrainedModel:
 
     @property
     def _training_theta(self) -> dict[str, Array]:
-        return to_training_units(self.job, self._encoding, self.theta)
+        with unchanged(self.theta.values()):
+            return to_training_units(self.job, self._encoding, self.theta)
 
     def _open(self, data: Any, has_label: bool) -> Iterable[Source]:
         is_row = isinstance(data, dict) and not any(map(np.ndim, data.values()))

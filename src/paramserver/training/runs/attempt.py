@@ -315,7 +315,7 @@ class TrainingAttempt:
         if reads_examples(model):
             theta = model.whole_theta(theta, self._result.steps)
         trained = TrainedModel(self._model, job, encoding, theta)
-        return replace(self._result, theta=theta, metrics=metrics, model=trained)
+        return replace(self._result, theta=trained.theta, metrics=metrics, model=trained)
 
     def _open_test(self, status: Status) -> HeldOutData | None:
         if self._test is None and self._job.data.test and not self._job.data.sites:

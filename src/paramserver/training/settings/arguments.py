@@ -179,7 +179,9 @@ class Arguments:
             if isinstance(value, Examples):
                 by_key[f"{section}.{key}"] = examples_digest(value)
             elif key == "start":
-                by_key[f"{section}.{key}"] = object_digest(value.theta if isinstance(value, SavedModel) else value)
+                by_key[f"{section}.{key}"] = object_digest(
+                    dict(value.theta) if isinstance(value, SavedModel) else value
+                )
         return by_key
 
     def code_digests(self) -> dict[str, str]:
