@@ -74,6 +74,8 @@ class Followers:
 
     async def lead(self, coordinator: Coordinator, on_change: Callable[[], None]) -> None:
         """Connect to the followers, and again whenever one is lost, until cancelled; call `on_change` after each."""
+        task = asyncio.current_task()
+        assert task is not None
         backoff_s = MIN_BACKOFF_S
         if not self.all_connected:
             log.info("waiting for the other servers at %s", ", ".join(self._addresses))
@@ -83,6 +85,9 @@ class Followers:
                 await self._lead_once(coordinator, on_change)
             except ParamserverError as error:
                 self.why_not_connected = str(error)
+            if task.cancelling():
+                # `gather` has raised the error of a follower that was lost at the same moment, not the cancellation.
+                raise asyncio.CancelledError
             backoff_s = MIN_BACKOFF_S if time.monotonic() - began > MAX_BACKOFF_S else min(2 * backoff_s, MAX_BACKOFF_S)
             is_lasting = time.monotonic() >= self._missing_since + OUTAGE_LOG_DELAY_S
             if is_lasting and self.why_not_connected != self._logged_reason:

@@ -150,7 +150,7 @@ def test_a_crash_after_the_last_push_raises_when_the_program_leaves(cluster: Clu
     servers.kill(0)
     until(lambda: total(servers.addresses, "job") == 0, "the server")
     with pytest.raises(
-        ps.RolledBack, match="lost the push of step 0 in a crash.* from version 1 to the saved version 0"
+        ps.RolledBack, match=r"lost the push of step 0 in a crash.* from version 1 to the saved version 0"
     ):
         server.close()
 
