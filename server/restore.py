@@ -44,7 +44,7 @@ class Restored(NamedTuple):
 
     #: The state directory of each server.
     folders: list[Path]
-    #: The version of θ of each job that was divided, by its name.
+    #: The version of θ of each job that was moved, by its name.
     versions: dict[str, int]
     #: The names of the jobs whose parameters are only in the backup.
     left_out: list[str]
@@ -101,17 +101,18 @@ class _Backup:
         self.directories = directories
         first = directories[0]
         #: The coordinator's newest snapshot of the current job; None if there is no such job.
-        self.current = first.pop_newest()
-        if self.current is not None and (servers := self.current.job.server.servers) != len(directories):
+        self._current = first.pop_newest()
+        if self._current is not None and (servers := self._current.job.server.servers) != len(directories):
             raise StateError(
                 f"{first.path} belongs to {servers} servers, but the backup has the state of {len(directories)}: name "
                 "a complete folder from `paramserver backup`"
             )
-        self.job_list = JobList(first, self.current)
-        self.waiting_files = JobRecords(first)
+        self.job_list = JobList(first, self._current)
+        self._waiting_files = JobRecords(first)
         self._finished = first.results()
 
     def find(self, job: str) -> JobRecord:
+        """Return the job with this name or id."""
         if (record := self.job_list.get(self.job_list.id_of(job))) is None:
             names = [each.name for each in self.job_list.records]
             hint = did_you_mean(job, names) or "."
@@ -129,19 +130,32 @@ class _Backup:
             )
         return records
 
-    def has_parameters(self, record: JobRecord) -> bool:
+    def is_current(self, record: JobRecord) -> bool:
+        return record.job_id == self.job_list.current_id
+
+    def first_snapshot(self, record: JobRecord) -> Snapshot | None:
+        """Return the coordinator's snapshot of the current job or of a waiting one; None for an earlier job."""
         if record.waiting:
-            return self.waiting_files.read_snapshots(record.waiting[:1])[0].parameters is not None
-        if self.current is not None and self.current.job_id == record.job_id:
-            return self.current.parameters is not None
-        return record.job_id in self._finished
+            return self._waiting_files.read_snapshots(record.waiting[:1])[0]
+        return self._current if self.is_current(record) else None
+
+    def has_parameters(self, record: JobRecord) -> bool:
+        snapshot = self.first_snapshot(record)
+        return record.job_id in self._finished if snapshot is None else snapshot.parameters is not None
+
+    def is_free_to_move(self, record: JobRecord, servers: int) -> bool:
+        """Return whether a job has no parameters yet, and can run on this number of servers."""
+        snapshot = self.first_snapshot(record)
+        if snapshot is None or snapshot.parameters is not None:
+            return False
+        return not _why_immovable(snapshot.current_job, servers)
 
     def snapshots(self, record: JobRecord) -> list[Snapshot]:
         """Return a job's state at one version: a snapshot for each server, or only one if it has no parameters."""
         if record.waiting:
-            return self.waiting_files.read_snapshots(record.waiting)
-        if self.current is not None and self.current.job_id == record.job_id:
-            return newest_common_state(self.directories, self.current, load_nothing) or [self.current]
+            return self._waiting_files.read_snapshots(record.waiting)
+        if self._current is not None and self.is_current(record):
+            return newest_common_state(self.directories, self._current, load_nothing) or [self._current]
         parts = [part for each in self.directories if (part := each.read_finished(record.job_id)) is not None]
         is_complete = len(parts) == len(self.directories) and parts[0].job.server.servers == len(parts)
         if not is_complete or not all(versions_compatible(p.version, parts[0].version, p.job) for p in parts):
@@ -157,41 +171,38 @@ def _divide(source: _Backup, chosen: Sequence[JobRecord], folders: Sequence[Path
     for folder in folders[1:]:
         _copy(first, folder, [entry for entry in first.iterdir() if entry.name not in _SHARED_ENTRIES])
     outcome = Restored([], {}, [])
+    records = {record.job_id: record for record in source.job_list.records}
     with ExitStack() as stack:
         directories = [stack.enter_context(closing(StateDirectory(folder, MAX_FINISHED))) for folder in folders]
-        records = {}
         # The current job comes last, because writing a job moves the one before it to the earlier jobs.
-        for record in sorted(source.job_list.records, key=lambda each: each.job_id == source.job_list.current_id):
-            is_current = record.job_id == source.job_list.current_id
-            moved = None
-            if record in chosen:
-                snapshots = source.snapshots(record)
-                moved = _write(record, _for_servers(record, snapshots, folders), directories, is_current)
+        for record in sorted(records.values(), key=source.is_current):
+            if record in chosen or source.is_free_to_move(record, servers):
+                snapshots = _for_servers(record, source.snapshots(record), folders)
+                records[record.job_id] = _write(record, snapshots, directories, source.is_current(record))
                 outcome.versions[record.name] = snapshots[0].version
-            elif source.has_parameters(record):
+            elif source.has_parameters(record) or source.first_snapshot(record) is not None:
+                records[record.job_id] = _left_out(record, source.first_snapshot(record))
                 outcome.left_out.append(record.name)
-            elif record.waiting or is_current:
-                # A job that has not begun costs nothing to move, unless it needs a single server.
-                with suppress(JobError):
-                    moved = _write(
-                        record, _for_servers(record, source.snapshots(record), folders), directories, is_current
-                    )
-                if moved is None:
-                    outcome.left_out.append(record.name)
-            records[record.job_id] = _with_servers(moved or _left_out(record, source), servers)
-        JobRecords(directories[0]).write([records[record.job_id] for record in source.job_list.records])
+        JobRecords(directories[0]).write([_with_servers(record, servers) for record in records.values()])
     return outcome
+
+
+def _why_immovable(job: Job, servers: int) -> str:
+    """Return why a job cannot run on this number of servers; empty if it can."""
+    if job.is_script:
+        return "a script needs a single server"
+    try:
+        with_partitions(job, servers)
+    except JobError as error:
+        return str(error)
+    return ""
 
 
 def _for_servers(record: JobRecord, snapshots: Sequence[Snapshot], folders: Sequence[Path]) -> list[Snapshot]:
     """Return a job's snapshots for the servers with these state directories."""
     first = snapshots[0]
-    try:
-        if first.job.is_script:
-            raise JobError("a script needs a single server")
-        with_partitions(first.current_job, len(folders))
-    except JobError as error:
-        raise JobError(f"job {record.name} cannot move to {len(folders)} servers: {error}") from None
+    if reason := _why_immovable(first.current_job, len(folders)):
+        raise JobError(f"job {record.name} cannot move to {len(folders)} servers: {reason}")
     if first.parameters is None:
         return [replace(first, job=with_partitions(first.job, len(folders)))]
     return repartition(snapshots, len(folders), folders[0].parent)
@@ -210,16 +221,13 @@ def _write(
     return record
 
 
-def _left_out(record: JobRecord, source: _Backup) -> JobRecord:
-    """Return the record of a job without its parameters. If the job had not ended, it is stopped."""
-    if record.waiting:
-        steps = source.waiting_files.read_snapshots(record.waiting[:1])[0].finished_steps
-    elif source.current is not None and source.current.job_id == record.job_id:
-        steps = source.current.finished_steps
-    else:
+def _left_out(record: JobRecord, snapshot: Snapshot | None) -> JobRecord:
+    """Return the record of a job without its parameters; `snapshot` is its `first_snapshot`."""
+    if snapshot is None:
         return record
     end = JobOutcome("stopped", "it was left out when a backup was restored on another number of servers")
-    return record.model_copy(update={"waiting": (), "failure": None, "end": end, "steps": max(0, steps)})
+    steps = max(0, snapshot.finished_steps)
+    return record.model_copy(update={"waiting": (), "failure": None, "end": end, "steps": steps})
 
 
 def _with_servers(record: JobRecord, servers: int) -> JobRecord:

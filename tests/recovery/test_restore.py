@@ -15,11 +15,11 @@ import paramserver as ps
 from paramserver.client.connection.backup import back_up
 from paramserver.server.restore import restore
 from paramserver.snapshots.files import snapshot_files
-from tests.recovery.test_resize import SYNC, write_project
 from tests.support.processes.cluster import DEADLINE_S, Cluster
 from tests.support.processes.servers import Servers
 from tests.support.storage.file_size_limit import full
 from tests.support.workloads.counting import ONE, connect, count, total
+from tests.support.workloads.table_project import SYNC, write_project
 
 KEYS = np.arange(50)
 

@@ -11,8 +11,8 @@ ParamserverError
 │   └── StateError          a state directory that cannot be used, or files of another format
 ├── JobFailed               the job ran and failed: exit status 1
 │   ├── JobLost             the server does not have the job
+│   ├── RolledBack          a server has lost updates, and the program cannot repeat its steps
 │   └── ScriptFailed        a launched process has failed
-├── RolledBack              a server has lost updates, and the program cannot repeat its steps
 ├── ProtocolError           a peer sent a message that breaks the protocol
 │   ├── TensorError         a tensor with a wrong shape, dtype, length or value
 │   └── PeerGone            a process that shared memory, or another server, is gone
@@ -77,16 +77,16 @@ class JobLost(JobFailed):
     """The server does not have the job, for example because it has lost its disk. `Client.resume` continues it."""
 
 
+class RolledBack(JobFailed):
+    """θ has gone back to an earlier version, which ends a loop with `repeat=False`. The job waits for new workers."""
+
+
 class ScriptFailed(JobFailed):
     """A launched process has failed. `status` is its exit status."""
 
     def __init__(self, message: str = "", status: int = 1) -> None:
         super().__init__(message)
         self.status = status
-
-
-class RolledBack(ParamserverError):
-    """θ has gone back to an earlier version, and the program has connected with `repeat=False`. The job continues."""
 
 
 class ProtocolError(ParamserverError):
