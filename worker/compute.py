@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import sys
 from functools import cache, cached_property, partial
+from pkgutil import resolve_name
 
 import numpy as np
 
 from paramserver.models.batches import Batch
+from paramserver.models.built_in import READ_EARLIER_STATE
 from paramserver.models.embeddings import declared_tables, keys_of
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import NO_CODE, Access
@@ -31,6 +33,7 @@ from paramserver.worker.arithmetic import describe_platform
 from paramserver.worker.data.job_data import JobData
 from paramserver.worker.data.row_digests import Digests
 from paramserver.worker.exchange.gradient import Gradient
+from paramserver.worker.exchange.initial import NO_EARLIER_STATE, EarlierState
 from paramserver.worker.first_parameters import first_parameters
 from paramserver.worker.scoring import RowRequest, ScoringPass, Split
 from paramserver.worker.steps.denominators import check_additive, last_denominator
@@ -179,6 +182,13 @@ class GradientComputation:
         batch = shard_data.batch_of(np.arange(0, shard_data.rows, len(blocks)), 0) if blocks else self.batch(shard, 0)
         theta, self._needs_all_rows = first_parameters(self.model, self.tables, self.data, batch)
         return theta
+
+    def earlier_state(self, theta: dict[str, Array]) -> EarlierState:
+        """Return what the job takes over from the run in `task.start`, for the result of `initial`."""
+        if not self.job.task.start:
+            return NO_EARLIER_STATE
+        state: EarlierState = resolve_name(READ_EARLIER_STATE)(self.job, self._access, self.tables, theta)
+        return state
 
     def needs_all_rows(self, shard: int) -> bool:
         """Return whether the model computes the first rows of a table; `shard` is as for `initial`."""

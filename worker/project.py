@@ -25,7 +25,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 import grpc
 
-from paramserver.models.files.archive import Archive, join_archive_chunks, unpack
+from paramserver.models.files.archive import Archive, is_sendable_path, join_archive_chunks, unpack
 from paramserver.models.files.returned_files import FileChanged, ReturnedFiles, is_returnable, send_stream, stream_files
 from paramserver.system import disk
 from paramserver.system.new_files import atomically, write_text
@@ -75,7 +75,10 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
     request = pb.ReadFilesRequest(job_id=job_id)
     if not (data := _call(server, lambda service: join_archive_chunks(service.ReadFiles(request)))):
         raise RequestError(f"the server does not have the files of job {job_id}: submit the job again")
-    return install_project(job_id, unpack(data), base, server if job.is_script else None)
+    folder = install_project(job_id, unpack(data), base, server if job.is_script else None)
+    if isinstance(job.task.start, str):
+        _link_start(job.task.start, base.resolve(), folder)
+    return folder
 
 
 def install_project(job_id: str, project: Archive, base: Path, returns_to: Server | None = None) -> Path:
@@ -321,6 +324,15 @@ def _link(source: Path, folder: Path) -> None:
                 _link(path, target)
             else:
                 target.symlink_to(path, path.is_dir())
+
+
+def _link_start(name: str, base: Path, folder: Path) -> None:
+    """Make the run in `task.start` appear in the project. It is never sent, and `_link` leaves out `runs`."""
+    target = folder / name
+    with suppress(OSError):
+        if is_sendable_path(name) and (base / name).exists() and not target.exists():
+            target.parent.mkdir(parents=True, exist_ok=True)
+            target.symlink_to(base / name, (base / name).is_dir())
 
 
 def _copy_small_files(folder: Path) -> None:

@@ -65,9 +65,12 @@ class Reporter:
         arrays, is_divided, needs_all_rows = await self.runner.in_thread(
             lambda: (computation.initial(shard), computation.divides_validation(), computation.needs_all_rows(shard))
         )
+        earlier = await self.runner.in_thread(computation.earlier_state, arrays)
+        if earlier.note:
+            await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(notes=[earlier.note])))
         job, tables = computation.job, computation.tables
-        await send_initial(self.servers, assignment, job, tables, arrays, is_divided, needs_all_rows)
-        del arrays
+        await send_initial(self.servers, assignment, job, tables, arrays, is_divided, needs_all_rows, earlier)
+        del arrays, earlier
         release_free_memory()
 
     async def _send_scores(self, assignments: Sequence[pb.Assignment], version: int) -> None:

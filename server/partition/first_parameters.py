@@ -8,7 +8,9 @@ import numpy as np
 
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.embeddings.tablestore import TableStore
+from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.server.partition.store import Store
+from paramserver.server.partition.update import Updater
 from paramserver.server.partition.worker_session import InitialInProgress, Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, ModelError, TensorError, failure_kind
@@ -32,14 +34,14 @@ def receive_parameters(
     partition: int,
     total_steps: int,
 ) -> Store | ev.Event:
-    """Receive a chunk of the first parameters: a part of the vector, or rows of an embedding table.
+    """Receive a chunk of the first parameters: a part of the vector or of the optimizer's state, or table rows.
 
     Returns:
         A store once all chunks have arrived. Until then, or if something is wrong, the event for the engine.
     """
     try:
         if initial.offset == 0 and not initial.count:
-            session.initial = _begin(initial, job, partition, total_steps)
+            session.initial = _begin(initial, job, methods, partition, total_steps)
         draft = session.initial
         if draft is None:
             raise TensorError(f"initial parameters came with offset {initial.offset}, 0 is expected")
@@ -55,7 +57,9 @@ def receive_parameters(
         return ev.Heartbeat(session.name)
     assert draft.theta is not None
     try:
-        return Store(job, methods, draft.layout, draft.theta, total_steps, draft.tables)
+        store = Store(job, methods, draft.layout, draft.theta, total_steps, draft.tables)
+        _copy_state(draft, store.updater)
+        return store
     except (OSError, MemoryError) as error:
         return _out_of_memory(session, error)
     except (JobError, ModelError) as error:
@@ -76,7 +80,7 @@ def _out_of_memory(session: Session, error: Exception) -> ev.Broken:
     return ev.Broken(f"there is no room for {size} parameters{rows}: {error}")
 
 
-def _begin(initial: pb.Initial, job: Job, partition: int, total_steps: int) -> InitialInProgress:
+def _begin(initial: pb.Initial, job: Job, methods: Methods, partition: int, total_steps: int) -> InitialInProgress:
     whole = Layout.from_proto(initial.tensors, job.train.dtype)
     layout = partition_layouts(whole, job)[partition]
     declared_tables = tables_from_proto(initial.tables, (tensor.name for tensor in whole.tensors))
@@ -84,33 +88,70 @@ def _begin(initial: pb.Initial, job: Job, partition: int, total_steps: int) -> I
         raise TensorError("the parameters have no elements")
     if job.program is not None and (whole.tensors, declared_tables) != (layout_of(job).tensors, tables_of(job)):
         raise TensorError("the parameters have other names or shapes than the job")
+    _check_state(initial, job, methods)
     tables = TableStore(job, declared_tables, total_steps, partition) if declared_tables else None
-    return InitialInProgress(layout, tables, initial.rows)
+    return InitialInProgress(layout, tables, initial.rows, tuple(initial.optimizer_state), initial.earlier_updates)
+
+
+def _check_state(initial: pb.Initial, job: Job, methods: Methods) -> None:
+    """Check that the job's optimizer can continue from the state that the first chunk announces."""
+    if not initial.optimizer_state and not initial.earlier_updates:
+        return
+    if job.optimizer.uses_line_search or job.privacy is not None:
+        raise TensorError("a job with lbfgs or privacy cannot continue from the state of an earlier optimizer")
+    if methods.optimizer is None:
+        names = [*initial.optimizer_state]
+        expected = [*make_optimizer(job.optimizer, False).init(0, job.train.dtype)._fields]
+    else:
+        # A worker need not have the user's class, so it may not know the order.
+        names = sorted(initial.optimizer_state)
+        expected = sorted(getattr(methods.optimizer, "state", ()))
+    if names != expected:
+        raise TensorError(
+            f"the earlier optimizer has the state {names[:10]}, but {job.optimizer.name} has "
+            f"{expected}: to start without that state, name a saved model as task.start"
+        )
+
+
+def _copy_state(draft: InitialInProgress, updater: Updater) -> None:
+    """Give an updater the optimizer's state that has arrived."""
+    updater.earlier_updates = draft.earlier_updates
+    if draft.state:
+        arrays = np.frombuffer(draft.state, draft.layout.dtype).reshape(-1, draft.layout.size)
+        for name, values in zip(draft.state_names, arrays, strict=True):
+            getattr(updater.state, name)[:] = values
 
 
 def _receive_values(draft: InitialInProgress, offset: int, payload: memoryview) -> None:
     layout = draft.layout
     values = np.empty(0, layout.dtype)
     if layout.size:
-        values = read_values(payload, layout.dtype, offset, layout.size)
-    written = 0 if draft.theta is None else draft.theta.written
-    if offset < written:
+        # A chunk must end within the array in which it begins.
+        end = min(draft.size, (offset // layout.size + 1) * layout.size)
+        values = read_values(payload, layout.dtype, offset, end)
+    if offset < draft.received:
         # A duplicate chunk.
         return
-    if offset != written:
-        raise TensorError(f"initial parameters came with offset {offset}, {written} is expected")
+    if offset != draft.received:
+        raise TensorError(f"initial parameters came with offset {offset}, {draft.received} is expected")
+    is_state = 0 < layout.size <= offset
     if not is_finite(values):
-        raise TensorError(layout.describe_not_finite(offset, values))
-    # Write straight to the final location. Keeping the messages would double the memory.
-    draft.theta = draft.theta or SharedVectorWriter(layout.size, layout.dtype)
-    draft.theta.append(values)
+        fault = layout.describe_not_finite(offset % layout.size, values)
+        raise TensorError(f"the optimizer's state of {fault}" if is_state else fault)
+    if is_state:
+        draft.state += values.data
+    else:
+        # Write straight to the final location. Keeping the messages would double the memory.
+        draft.theta = draft.theta or SharedVectorWriter(layout.size, layout.dtype)
+        draft.theta.append(values)
+    draft.received += values.size
 
 
 def _receive_rows(draft: InitialInProgress, initial: pb.Initial, payload: memoryview) -> None:
     """Add initial rows to an embedding table."""
     if draft.tables is None:
         raise TensorError("the initial parameters hold rows of tables, but the job has no tables")
-    if rows := draft.tables.parse_rows(initial, payload, draft.arrived[initial.table]):
+    if rows := draft.tables.parse_rows(initial, payload, draft.arrived[initial.table], len(draft.state_names)):
         draft.tables.insert(initial.table, *rows)
         draft.arrived[initial.table] += initial.count
         if shortage := draft.tables.memory_shortage():

@@ -294,7 +294,7 @@ class Store:
             # Readers would wait forever if the sequence number stayed odd.
             self._shared.sequence[0] += 1
         if self.tables is not None:
-            self.tables.apply(version, step, headers, norm, weight)
+            self.tables.apply(version, step, headers, norm, weight, self.updater.earlier_updates)
         self.is_whole = True
         self.version = version
         return norm

@@ -71,6 +71,8 @@ class Updater:
         else:
             self._optimizer = custom_optimizer(methods.optimizer, job.optimizer.name)
         self.state = self._optimizer.init(layout.size, layout.dtype)
+        #: See `StepInfo.earlier_updates`.
+        self.earlier_updates = 0
         self._is_finite = fused.finite_check(layout.dtype) if self._optimizer.is_compiled else is_finite
         starts = range(0, layout.size, block)
         #: The range of each block in the flat vector.
@@ -151,7 +153,9 @@ class Updater:
             global_squared_norm: the gradient's sum of squares over all servers, if this server holds only a part.
             weight: multiplies the gradient after it is clipped, except in averaged tensors.
         """
-        info, scale, staleness_factor = update_scalars(self._job, self._total_steps, version, step, headers)
+        info, scale, staleness_factor = update_scalars(
+            self._job, self._total_steps, version, step, headers, self.earlier_updates
+        )
         if self._uses_line_search:
             info = info._replace(loss=mean_loss(headers))
         gradient_norm = None
@@ -236,7 +240,7 @@ class Updater:
 
 
 def update_scalars(
-    job: Job, total_steps: int, version: int, step: int, headers: Sequence[GradientHeader]
+    job: Job, total_steps: int, version: int, step: int, headers: Sequence[GradientHeader], earlier_updates: int
 ) -> tuple[StepInfo, float, float]:
     """Return the optimizer's step info, the `mean_scale`, and a factor for staleness.
 
@@ -250,7 +254,7 @@ def update_scalars(
     scale = mean_scale(job, headers)
     delay = version - 1 - min(header.version for header in headers)
     staleness_factor = 1.0 / (1 + delay) if job.train.staleness_scaling else 1.0
-    info = StepInfo(version, rate, delay=delay, seed=job.train.seed)
+    info = StepInfo(earlier_updates + version, rate, delay=delay, seed=job.train.seed, earlier_updates=earlier_updates)
     if job.optimizer.record.has_fixed_rate:
         return info, scale, staleness_factor
     return info._replace(learning_rate=rate * staleness_factor), scale, 1.0

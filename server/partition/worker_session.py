@@ -83,22 +83,34 @@ class InitialInProgress:
     tables: TableStore | None
     #: Total number of initial rows in the tables.
     rows: int
+    #: The names of the optimizer's arrays that follow the vector, and the number of updates that have led to them.
+    state_names: tuple[str, ...] = ()
+    earlier_updates: int = 0
     #: None before the first valid values.
     theta: SharedVectorWriter | None = None
+    #: The bytes of the optimizer's arrays, back to back.
+    state: bytearray = field(default_factory=bytearray)
+    #: Number of values of the vector and of the optimizer's arrays that have arrived.
+    received: int = 0
     #: Number of rows that have arrived, by table number.
     arrived: Counter[int] = field(default_factory=Counter)
 
     @property
+    def size(self) -> int:
+        """Number of values in the vector and in the optimizer's arrays."""
+        return self.layout.size * (1 + len(self.state_names))
+
+    @property
     def nbytes(self) -> int:
-        """The size of the whole vector, and of the rows that have arrived."""
+        """The size of the whole vector and of the rows that have arrived, with the optimizer's state."""
         tables = () if self.tables is None else self.tables.tables.values()
         rows = sum(self.arrived[number] * table.dim for number, table in enumerate(tables))
-        return (self.layout.size + rows) * self.layout.dtype.itemsize
+        return (self.layout.size + rows) * (1 + len(self.state_names)) * self.layout.dtype.itemsize
 
     @property
     def is_complete(self) -> bool:
-        """Whether the vector and all rows have arrived."""
-        return self.theta is not None and self.theta.written == self.layout.size and self.arrived.total() == self.rows
+        """Whether the vector, the optimizer's state and all rows have arrived."""
+        return self.theta is not None and self.received == self.size and self.arrived.total() == self.rows
 
 
 @dataclass(slots=True)

@@ -20,12 +20,13 @@ def copy_parameters(store: Store, is_still: bool = False, on_disk: bool = False)
 
     With `is_still`, no update follows, so nothing is copied.
     """
+    theta = store.theta
     state = store.optimizer_state
-    if is_still:
-        return Parameters(store.layout, store.theta, state, store.table_views(), store.best, store.former_best)
-    state = {name: array.copy() for name, array in state.items()}
-    tables = store.copy_tables(on_disk)
-    return Parameters(store.layout, store.theta.copy(), state, tables, store.best, store.former_best)
+    tables = store.table_views() if is_still else store.copy_tables(on_disk)
+    if not is_still:
+        theta = theta.copy()
+        state = {name: array.copy() for name, array in state.items()}
+    return Parameters(store.layout, theta, state, tables, store.best, store.former_best, store.updater.earlier_updates)
 
 
 def check_partition(snapshot: Snapshot, job: Job, partition: int) -> None:
@@ -59,6 +60,7 @@ def restore_store(snapshot: Snapshot, job: Job, methods: Methods, partition: int
         tables.restore(parameters.tables)
     store = Store(job, methods, parameters.layout, [parameters.theta], total_steps, tables)
     store.restore(snapshot.version, parameters.optimizer_state)
+    store.updater.earlier_updates = parameters.earlier_updates
     store.best = _detached(parameters.best)
     store.former_best = _detached(parameters.former_best)
     return store

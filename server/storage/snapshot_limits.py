@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from pydantic import BaseModel
 
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.system.mapped_files import Content
+from paramserver.system.mapped_files import Content, row_blocks
 from paramserver.wire import limits
 from paramserver.wire.errors import StateError
 from paramserver.wire.statistics.message_size import check_statistics
@@ -83,7 +83,9 @@ def _check(value: Any, path: tuple[str, ...], is_count: bool = True) -> None:
     elif isinstance(value, np.ndarray):
         if value.dtype.kind != "f" and value.size:
             # Check the magnitude, because rows inherited from an earlier job have negative versions.
-            _check(max(int(value.max()), -int(value.min())), path, is_count)
+            values = np.atleast_1d(value)
+            for block in row_blocks(values):
+                _check(max(int(values[block].max()), -int(values[block].min())), path, is_count)
     elif isinstance(value, Layout):
         _check(value.whole.tensors, path)
     elif isinstance(value, Mapping):

@@ -210,5 +210,6 @@ def _check_same_version(snapshots: Sequence[Snapshot]) -> None:
         assert other.parameters is not None
         _require(other.parameters.layout.whole.tensors == first.parameters.layout.whole.tensors, "its layouts differ")
         _require(_tables_of(other.parameters) == _tables_of(first.parameters), "its tables differ")
+        _require(other.parameters.earlier_updates == first.parameters.earlier_updates, "its update counts differ")
         is_same = other.job_id == first.job_id and versions_compatible(other.version, first.version, first.job)
         _require(is_same, f"it mixes versions {first.version} and {other.version}, or different jobs")

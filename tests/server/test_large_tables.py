@@ -73,7 +73,12 @@ def test_the_best_tables_lie_on_disk_and_are_stored_once(
     assert (model.predict_proba(X) == expected.predict_proba(X)).all()
     with pytest.raises(ps.ModelError, match=r"Only theta\.safetensors has the tables"):
         train(start=tmp_path / "theta.npz")
-    assert train(start=tmp_path).theta_sha256 == train(start=expected).theta_sha256
+    assert train(start=tmp_path / "theta.safetensors").theta_sha256 == train(start=expected).theta_sha256
+    with_state = train(start=tmp_path).theta_sha256
+    assert with_state != train(start=expected).theta_sha256
+    # The same files give the same result if they are read into memory.
+    monkeypatch.undo()
+    assert train(start=tmp_path).theta_sha256 == with_state
     assert train(start=model.theta).theta_sha256 == train(start=expected.theta).theta_sha256
 
 

@@ -1,10 +1,10 @@
-"""Sends each server its part of a job's initial parameters."""
+"""Sends each server its part of a job's initial parameters, with the optimizer's state of an earlier run."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -18,6 +18,22 @@ from paramserver.worker.exchange.chunks import Chunk
 from paramserver.worker.exchange.servers import Servers
 
 
+class EarlierState(NamedTuple):
+    """What a job takes over from the run that it starts from, besides θ."""
+
+    #: Tells the user whether the optimizer's state is carried; empty if there is nothing to say.
+    note: str = ""
+    #: Each array of the optimizer's state, as tensors like those of θ; empty if the optimizer starts afresh.
+    dense: Mapping[str, Mapping[str, Array]] = {}
+    #: Number of updates that have led to this state.
+    updates: int = 0
+    #: For each table, a function that appends the state to some of its rows, and sets their versions as in `Initial`.
+    tables: Mapping[str, Callable[[TableRows], TableRows]] = {}
+
+
+NO_EARLIER_STATE = EarlierState()
+
+
 async def send_initial(
     servers: Servers,
     assignment: pb.Assignment,
@@ -26,6 +42,7 @@ async def send_initial(
     arrays: dict[str, Array],
     divides_validation: bool = False,
     needs_all_rows: bool = False,
+    earlier: EarlierState = NO_EARLIER_STATE,
 ) -> None:
     """Send the initial θ. `arrays` has its tensors, and the keys and rows of tables that do not start empty."""
     rows = {
@@ -45,15 +62,24 @@ async def send_initial(
         needs_all_rows=needs_all_rows,
     )
     first, *others = zip(servers, partition_layouts(layout, job), counts.tolist(), strict=True)
+    first_header = partial(
+        header,
+        tensors=layout.to_proto(),
+        tables=tables_to_proto(tables),
+        optimizer_state=[*earlier.dense],
+        earlier_updates=earlier.updates,
+    )
     for server, part, count in (*others, first):
-        for start, chunk in chunks_of(arrays, part, server.welcome.chunk_bytes):
-            message = header(offset=start)
-            if start == 0:
-                message.MergeFrom(pb.Initial(tensors=layout.to_proto(), tables=tables_to_proto(tables), rows=count))
-            await server.stream.send(pb.TrainRequest(initial=message), chunk)
-    dims = [table.dim for table in tables.values()]
-    for number, table in rows.items():
-        await _send_rows(servers, header(table=number), table, dims[number], layout.dtype)
+        vectors = [arrays, *earlier.dense.values()] if part.size else [arrays]
+        for number, vector in enumerate(vectors):
+            for start, chunk in chunks_of(vector, part, server.welcome.chunk_bytes):
+                offset = number * part.size + start
+                message = header(offset=offset) if offset else first_header(rows=count)
+                await server.stream.send(pb.TrainRequest(initial=message), chunk)
+    for number, name in enumerate(tables):
+        if number in rows:
+            complete = earlier.tables.get(name)
+            await _send_rows(servers, header(table=number), rows[number], tables[name].dim, layout.dtype, complete)
 
 
 def chunks_of(arrays: Mapping[str, Array], part: Layout, chunk_bytes: int) -> Iterator[Chunk]:
@@ -72,16 +98,25 @@ def chunks_of(arrays: Mapping[str, Array], part: Layout, chunk_bytes: int) -> It
         yield start, np.concatenate(pieces or [np.empty(0)], dtype=part.dtype)
 
 
-async def _send_rows(servers: Servers, header: pb.Initial, table: TableRows, dim: int, dtype: np.dtype[Any]) -> None:
+async def _send_rows(
+    servers: Servers,
+    header: pb.Initial,
+    table: TableRows,
+    dim: int,
+    dtype: np.dtype[Any],
+    complete: Callable[[TableRows], TableRows] | None,
+) -> None:
     streams = [server.stream for server in servers]
     rows_sent = [0] * len(servers)
-    header.has_versions = table.versions is not None
-    newest = 0 if table.versions is None else int(table.versions.max(initial=0))
-    row_bytes = _adapted(table.select(slice(0)), dim, dtype, newest).row_bytes
+    if complete is None:
+        newest = 0 if table.versions is None else int(table.versions.max(initial=0))
+        complete = partial(_counted_from, newest)
+    empty = complete(_adapted(table.select(slice(0)), dim, dtype))
+    header.has_versions = empty.versions is not None
     columns = [values for values in table if values is not None]
     # Copy one message's worth of rows at a time, because they may not fit in memory.
-    for block in row_blocks(*columns, rows=max(1, servers.first.welcome.chunk_bytes // row_bytes)):
-        rows = _adapted(table.select(block), dim, dtype, newest)
+    for block in row_blocks(*columns, rows=max(1, servers.first.welcome.chunk_bytes // empty.row_bytes)):
+        rows = complete(_adapted(table.select(block), dim, dtype))
         owners = partition_of(rows.keys, len(servers))
         for owner in np.unique(owners).tolist():
             row_indices = np.flatnonzero(owners == owner)
@@ -92,12 +127,14 @@ async def _send_rows(servers: Servers, header: pb.Initial, table: TableRows, dim
             rows_sent[owner] += row_indices.size
 
 
-def _adapted(earlier: TableRows, dim: int, dtype: np.dtype[Any], newest_version: int) -> TableRows:
-    """Return rows of an earlier job as this job holds them.
-
-    The `memory` columns are dropped, or added as zeros. The newest version becomes 0, where this job begins.
-    """
+def _adapted(earlier: TableRows, dim: int, dtype: np.dtype[Any]) -> TableRows:
+    """Return rows of an earlier job as this job holds them. The `memory` columns are dropped, or added as zeros."""
     rows = np.zeros((earlier.keys.size, dim), dtype)
     shared = min(dim, earlier.rows.shape[1])
     rows[:, :shared] = earlier.rows[:, :shared]
-    return TableRows(earlier.keys, rows, None if earlier.versions is None else earlier.versions - newest_version)
+    return earlier._replace(rows=rows)
+
+
+def _counted_from(newest_version: int, rows: TableRows) -> TableRows:
+    """Return rows in which the newest version has become 0, where this job begins."""
+    return rows if rows.versions is None else rows._replace(versions=rows.versions - newest_version)

@@ -119,10 +119,13 @@ class EmbeddingTable:
     def insert(self, keys: Keys, rows: Array, versions: Array | None = None) -> None:
         """Store rows, shape (n, dim), before the first update. If there are too many, the oldest are evicted.
 
+        A row may be followed by its `dim` values in each array of the optimizer's state.
         `versions`, shape (n,), are those of their last updates in an earlier job, whose last version counts as 0.
         """
         indices = self._find_or_add_rows(keys)
-        self._rows.put(indices, rows)
+        parts = np.split(rows, rows.shape[1] // self.table.dim, axis=1)
+        for column, values in zip([self._rows, *self._state], parts, strict=False):
+            column.put(indices, np.ascontiguousarray(values))
         if self._touched is not None:
             self._touched.values[indices] = 0 if versions is None else np.minimum(versions, 0)
             self._evict(0)
@@ -130,7 +133,7 @@ class EmbeddingTable:
     def update(self, keys: Keys, gradient: Array, info: StepInfo) -> None:
         """Update the rows of these keys, which must be unique.
 
-        `gradient`, shape (n, dim), is overwritten. `info.number` is the version that the update creates.
+        `gradient`, shape (n, dim), is overwritten.
         """
         indices = self._find_or_add_rows(keys)
         dim = self.table.dim
@@ -146,8 +149,8 @@ class EmbeddingTable:
             for column, values in zip(self._state, state, strict=True):
                 column.put(chosen, values)
         if self._touched is not None:
-            self._touched.values[indices] = info.number
-            self._evict(info.number)
+            self._touched.values[indices] = info.version
+            self._evict(info.version)
 
     def contents(self) -> Contents:
         """Return views of the whole table, which are valid until the next update."""

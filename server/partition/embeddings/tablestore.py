@@ -95,9 +95,11 @@ class TableStore:
         return self._parse_keys(payload, count)
 
     def parse_rows(
-        self, message: pb.PushRows | pb.Initial, payload: memoryview, received_rows: int
+        self, message: pb.PushRows | pb.Initial, payload: memoryview, received_rows: int, state_arrays: int = 0
     ) -> TableRows | None:
         """Return the rows in a message that follows `received_rows` earlier ones; None if it is a duplicate.
+
+        Each row is followed by its values in `state_arrays` arrays of the optimizer's state.
 
         Raises:
             TensorError: if the rows are out of sequence or invalid.
@@ -109,11 +111,12 @@ class TableStore:
             return None
         if message.offset > received_rows:
             raise TensorError(f"rows of table {number} came with offset {message.offset}, {received_rows} is expected")
-        _, values, versions = read_rows(message, payload, dim, self.dtype)
+        _, values, versions = read_rows(message, payload, dim * (1 + state_arrays), self.dtype)
         keys = self._parse_keys(payload, count)
         if not is_finite(values):
             row, column = np.argwhere(~np.isfinite(values))[0]
-            reason = f"table {number} holds {values[row, column]} in column {column} of the row of key {keys[row]}"
+            place = f"column {column}" if column < dim else "the optimizer's state"
+            reason = f"table {number} holds {values[row, column]} in {place} of the row of key {keys[row]}"
             raise TensorError(reason, "not_finite")
         return TableRows(keys, values, versions)
 
@@ -178,7 +181,13 @@ class TableStore:
         return exact_sum_terms(squares)
 
     def apply(
-        self, version: int, step: int, headers: Sequence[GradientHeader], norm: float | None = None, weight: float = 1.0
+        self,
+        version: int,
+        step: int,
+        headers: Sequence[GradientHeader],
+        norm: float | None = None,
+        weight: float = 1.0,
+        earlier_updates: int = 0,
     ) -> None:
         """Update the rows that have gradients. `norm` is the norm of the whole gradient, if the job needs it.
 
@@ -188,7 +197,9 @@ class TableStore:
         if self._summed is None:
             self.sum_up(headers)
         assert self._summed is not None
-        info, scale, staleness_factor = update_scalars(self._job, self._total_steps, version, step, headers)
+        info, scale, staleness_factor = update_scalars(
+            self._job, self._total_steps, version, step, headers, earlier_updates
+        )
         factor = 1.0 if norm is None else clip_factor(norm, self._job.optimizer.clip_norm)
         for rows, rate, (keys, gradient) in zip(self._rows, self._rates, self._summed, strict=True):
             gradient *= scale * staleness_factor * weight

@@ -182,7 +182,9 @@ def ftrl(l1: float, l2: float, beta: float) -> Optimizer:
     The initial θ may come from an earlier run. Each coordinate keeps its value until its first gradient. z is then
     initialised so that the last formula gives that value:
 
-        z = −θ·(beta/η + l2) − sign(θ)·l1
+        z = −θ·((beta + √n)/η + l2) − sign(θ)·l1
+
+    If the state comes from that run too, n is kept. So is z, unless it would give another θ.
 
     Source: McMahan et al., "Ad Click Prediction: a View from the Trenches", 2013, algorithm 1 (α is η), which begins
     with θ = 0.
@@ -224,5 +226,12 @@ def ftrl(l1: float, l2: float, beta: float) -> Optimizer:
         np.copyto(work, theta, where=np.equal(state.square_sum, 0, out=fresh))
         np.copyto(theta, work)
 
+    def align(theta: Array, state: State, learning_rate: float) -> None:
+        z = state.shifted_sum
+        divisor = (np.sqrt(state.square_sum) + beta) * (1.0 / learning_rate) + l2
+        clipped = np.clip(z, -l1, l1)
+        aligned = np.where(theta == 0, clipped, -theta * divisor - np.sign(theta) * l1)
+        np.copyto(z, aligned, where=(clipped - z) / divisor != theta)
+
     # `shifted_sum` is z, the sum of g − σ·θ. `square_sum` is n, the sum of g².
-    return Optimizer(state_with(shifted_sum=0, square_sum=0), update, scratch_rows=3)
+    return Optimizer(state_with(shifted_sum=0, square_sum=0), update, scratch_rows=3, align=align)

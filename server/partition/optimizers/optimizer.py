@@ -1,6 +1,6 @@
 """The interface of optimizers: pure functions over blocks of one flat vector.
 
-Optimizers do no I/O, keep nothing between calls and allocate no arrays.
+Updates do no I/O, keep nothing between calls and allocate no arrays.
 Every update is elementwise, so the bits do not depend on where the vector is cut into blocks.
 An optimizer that `needs_whole_gradient` is the exception: it gets the whole vector, and may allocate arrays.
 """
@@ -27,7 +27,7 @@ S = TypeVar("S", bound=tuple[Any, ...])
 class StepInfo(NamedTuple):
     """The scalars of an update."""
 
-    #: The number of this update, from 1: the t of Adam's bias correction.
+    #: The number of this update, from 1: the t of Adam's bias correction. It includes `earlier_updates`.
     number: int
     #: A Python float: a numpy float64 would turn float32 arithmetic into float64.
     learning_rate: float
@@ -39,6 +39,13 @@ class StepInfo(NamedTuple):
     seed: int = 0
     #: The range of each tensor in θ. Empty unless the optimizer `needs_whole_gradient`.
     tensors: tuple[slice, ...] = ()
+    #: Number of updates in the earlier jobs whose state the optimizer has taken over.
+    earlier_updates: int = 0
+
+    @property
+    def version(self) -> int:
+        """The version of θ that this update creates."""
+        return self.number - self.earlier_updates
 
 
 class Optimizer(NamedTuple):
@@ -58,6 +65,9 @@ class Optimizer(NamedTuple):
     is_compiled: bool = False
     #: Whether `update` gets the whole vector, in place, and not blocks of it.
     needs_whole_gradient: bool = False
+    #: `align(theta, state, learning_rate)` changes a state in place, so that the next update continues from this θ.
+    #: None unless the state determines θ.
+    align: Callable[[Array, State, float], None] | None = None
 
 
 def state_with(**initial: float) -> Callable[[int, npt.DTypeLike], State]:

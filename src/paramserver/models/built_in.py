@@ -20,3 +20,5 @@ TABLE_DATASET = "paramserver.tabular.shards.dataset:TableDataset"
 READ_ARRAYS = "paramserver.tabular.readers.formats:read_arrays"
 #: Opens the `EarlierModel` that `task.start` names.
 OPEN_EARLIER_MODEL = "paramserver.tabular.warm_start:open_start"
+#: Reads the `EarlierState` of the run that `task.start` names.
+READ_EARLIER_STATE = "paramserver.training.directory.earlier_state:read_earlier_state"

@@ -97,6 +97,8 @@ class Parameters:
     best: Frozen | None = None
     #: The best θ before an extra validation of the last θ replaced it. A longer job restores it.
     former_best: Frozen | None = None
+    #: Number of updates in the earlier jobs whose state the optimizer has taken over.
+    earlier_updates: int = 0
 
     @property
     def nbytes(self) -> int:

@@ -136,6 +136,7 @@ def _divide_parameters(parts: Sequence[Parameters], job: Job, folder: Path | Non
             current[number].tables,
             best[number],
             former_best[number],
+            first.earlier_updates,
         )
         for number, layout in enumerate(layouts)
     ]

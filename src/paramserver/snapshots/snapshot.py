@@ -183,6 +183,7 @@ class Snapshot:
             "tables": {name: [each.table.dim, each.table.scale, each.table.memory] for name, each in tables.items()},
             "best": 0 if params is None or params.best is None else params.best.version,
             "former_best": 0 if params is None or params.former_best is None else params.former_best.version,
+            "earlier_updates": 0 if params is None else params.earlier_updates,
             "stats": None if stats is None else MessageToDict(stats),
             "validations": [MessageToDict(validation) for validation in self.validations],
         }
@@ -273,7 +274,10 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
             return Frozen(int(record[key]), flat(key), tables(f"{key}.table")) if record[key] else None
 
         state = groups["optimizer"]
-        parameters = Parameters(layout, flat("theta"), state, tables("table"), best("best"), best("former_best"))
+        earlier_updates = int(record["earlier_updates"])
+        parameters = Parameters(
+            layout, flat("theta"), state, tables("table"), best("best"), best("former_best"), earlier_updates
+        )
     return Snapshot(
         job_id=record["job_id"],
         job=job,

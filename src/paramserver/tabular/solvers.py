@@ -13,7 +13,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from paramserver.models.built_in import BUILT_IN
 from paramserver.tabular.linear_units import LINEAR_MODELS
 from paramserver.tabular.readers.data_profile import DataProfile
 from paramserver.tabular.recipes import CLICK_MODELS, DENSE_MODELS, apply_recipe
@@ -113,12 +112,14 @@ def choose_method(sections: Sections, use: str, profile: DataProfile, earlier: J
 
 
 def choose_steps(sections: Sections, use: str, rows: int, is_replaced: bool) -> None:
-    """Choose the epochs and the local steps of a built-in model, once its shards and batches are chosen.
+    """Choose the epochs of a warm start, and the epochs and local steps of a built-in model.
+
+    Call this once the shards and batches are chosen.
 
     `is_replaced` says whether `choose_method` has returned a setting.
     """
     takes_steps = sections["optimizer"].get("name") != "lbfgs"
-    if use in BUILT_IN and takes_steps and _earlier_model(sections) and not _has_early_stopping(sections):
+    if takes_steps and _earlier_model(sections) and not _has_early_stopping(sections):
         # More epochs would fit the new rows alone, and undo what the earlier model has learnt.
         _default_to_one_epoch(sections)
     if use in DENSE_MODELS and takes_steps:

@@ -342,7 +342,7 @@ class LabelSummary(_message.Message):
     def __init__(self, rows: _Optional[int] = ..., mean: _Optional[float] = ..., variance: _Optional[float] = ..., class_rows: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class Initial(_message.Message):
-    __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count", "has_versions", "divides_validation", "needs_all_rows")
+    __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count", "has_versions", "divides_validation", "needs_all_rows", "optimizer_state", "earlier_updates")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
@@ -354,6 +354,8 @@ class Initial(_message.Message):
     HAS_VERSIONS_FIELD_NUMBER: _ClassVar[int]
     DIVIDES_VALIDATION_FIELD_NUMBER: _ClassVar[int]
     NEEDS_ALL_ROWS_FIELD_NUMBER: _ClassVar[int]
+    OPTIMIZER_STATE_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_UPDATES_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     tensors: _containers.RepeatedCompositeFieldContainer[_common_pb2.Tensor]
@@ -365,7 +367,9 @@ class Initial(_message.Message):
     has_versions: bool
     divides_validation: bool
     needs_all_rows: bool
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[_common_pb2.Tensor, _Mapping]]] = ..., offset: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.Table, _Mapping]]] = ..., rows: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ..., has_versions: bool = ..., divides_validation: bool = ..., needs_all_rows: bool = ...) -> None: ...
+    optimizer_state: _containers.RepeatedScalarFieldContainer[str]
+    earlier_updates: int
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[_common_pb2.Tensor, _Mapping]]] = ..., offset: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.Table, _Mapping]]] = ..., rows: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ..., has_versions: bool = ..., divides_validation: bool = ..., needs_all_rows: bool = ..., optimizer_state: _Optional[_Iterable[str]] = ..., earlier_updates: _Optional[int] = ...) -> None: ...
 
 class Push(_message.Message):
     __slots__ = ("shard", "term", "step", "version", "samples", "loss", "denominator", "offset", "pull", "shared", "slot", "rest", "computing_s", "rows", "number")

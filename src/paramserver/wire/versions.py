@@ -24,7 +24,7 @@ MODEL_FORMAT = 2
 
 #: Run directories, state directories and backups, with everything in them: snapshots, logs, the lists of jobs and keys,
 #: and the states of scripts. It is separate from `MODEL_FORMAT`, so that saved models outlive changes to the server.
-STATE_FORMAT = 5
+STATE_FORMAT = 6
 
 #: Converted data in the cache: its files, and the interpretation of cells. Entries of another format are not used.
 CACHE_FORMAT = 12

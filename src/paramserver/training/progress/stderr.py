@@ -10,6 +10,7 @@ from paramserver.client.connection.updates import Update
 from paramserver.client.progress.terminal import PlainLines, Progress
 from paramserver.tabular.training_data import TrainingData
 from paramserver.wire.progress import ProgressLines, observing
+from paramserver.wire.statistics.notes import START_NOTE_PREFIX
 
 
 @contextmanager
@@ -68,8 +69,12 @@ class WithNotes:
         if update.status.HasField("stats") and len(stats.notes) > self._note_count:
             self._note_count = len(stats.notes)
             data = TrainingData.of(update.status)
-            for line in (str(data), *(f"warning: {note}" for note in data.notes)):
+            for line in (str(data), *map(_note_line, data.notes)):
                 if line not in self._printed_lines:
                     self._printed_lines.add(line)
                     print(line, file=sys.stderr, flush=True)
         self._show(update)
+
+
+def _note_line(note: str) -> str:
+    return note if note.startswith(START_NOTE_PREFIX) else f"warning: {note}"

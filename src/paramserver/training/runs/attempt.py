@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -44,6 +44,7 @@ from paramserver.training.results import learning_checks
 from paramserver.training.results.evaluate import HeldOutData, evaluate, scores_of_sites
 from paramserver.training.results.result import Result, read_result
 from paramserver.training.results.trained_model import TrainedModel
+from paramserver.training.settings.defaults import log_method
 from paramserver.wire.errors import (
     Busy,
     JobFailed,
@@ -59,6 +60,7 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.schema import SETTABLE_KEYS, Job
 from paramserver.wire.logs import warn_once
+from paramserver.wire.statistics.notes import START_NOTE_PREFIX
 from paramserver.wire.tensors.layout import Array, theta_sha256
 
 #: The advice in error messages on how to continue a run.
@@ -411,8 +413,7 @@ class TrainingAttempt:
                     with suppress(RequestError):
                         self._directory.write_data(data)
                 if not isinstance(progress, WithNotes):
-                    for note in data.notes:
-                        warn_once(log, note)
+                    _log_notes(data.notes, () if result.data is None else result.data.notes)
             stop_reason = ""
             if progress is not None and asks_to_stop(progress(update)):
                 stop_reason = "stopped by the function progress"
@@ -434,6 +435,15 @@ class TrainingAttempt:
             self._resumed_step = steps
             lost = f"; it had reached step {reached}, which was not saved" if reached > steps else ""
             log.warning("continuing the run in %s at step %d%s", self._result.run, steps, lost)
+
+
+def _log_notes(notes: Sequence[str], known: Sequence[str]) -> None:
+    """Log new notes: a warning once in this process, and the note on `task.start` once for each run."""
+    for note in notes:
+        if not note.startswith(START_NOTE_PREFIX):
+            warn_once(log, note)
+        elif note not in known:
+            log_method(note)
 
 
 def _cannot_write(status: Status, error: RequestError) -> RequestError:

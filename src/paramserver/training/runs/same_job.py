@@ -20,11 +20,12 @@ from paramserver.models.loading.file_versions import with_versions
 from paramserver.training.directory.files import result_entry, runs_of
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import RunIdentity, read_origin
+from paramserver.training.directory.start_run import NO_SNAPSHOT, start_versions
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.settings.arguments import Arguments, is_code
 from paramserver.wire.errors import RequestError, StateError
-from paramserver.wire.job.identity import differences, why_cannot_continue
+from paramserver.wire.job.identity import FILE_PREFIX, differences, why_cannot_continue
 from paramserver.wire.job.length import has_more_time
 from paramserver.wire.job.schema import KEYS, Job
 from paramserver.wire.job.setting import LENGTH
@@ -159,6 +160,7 @@ def _identity(arguments: Arguments, name: str, before: RunIdentity | None = None
     arguments.use_defaults_for(first_length, profile)
     objects = {key: [digest] for key, digest in arguments.digests().items()}
     job = with_versions(arguments.in_this_process(), arguments.access)
+    job = job.model_copy(update={"versions": job.versions | start_versions(job, arguments.access)})
     return RunIdentity(job.non_defaults(), objects, first_length, name, profile, _PYTHON)
 
 
@@ -174,7 +176,10 @@ def _differences(before: RunIdentity, now: RunIdentity) -> list[str]:
         if key not in now.objects or now.objects[key][0] not in before.objects.get(key, ())
     ]
     other_name = differences({"the name": repr(before.name)}, {"the name": repr(now.name)})
-    return [*changed, *other_name, *why_cannot_continue(saved, requested, objects), *incomparable.values()]
+    # The user may delete the snapshots of the run in `task.start`. A job needs them only before its first step.
+    deleted = {FILE_PREFIX + name for name, version in requested.versions.items() if version == NO_SNAPSHOT}
+    settings = why_cannot_continue(saved, requested, objects | deleted)
+    return [*changed, *other_name, *settings, *incomparable.values()]
 
 
 def _incomparable_code(before: RunIdentity, now: RunIdentity) -> dict[str, str]:

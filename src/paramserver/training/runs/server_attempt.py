@@ -185,7 +185,7 @@ class ServerAttempt(TrainingAttempt):
         """Fetch the parameters before a large state, because the server may keep both only until its next job."""
         super()._pull(client)
         if self._copier is not None:
-            self._copier.copy_unfinished_tables()
+            self._copier.copy_final_state()
 
     def _watch(self) -> Generator[Update]:
         reason: str | None = None

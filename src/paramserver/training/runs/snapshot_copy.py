@@ -143,14 +143,14 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
         if self._thread is None or not self._thread.is_alive():
             self._copy_if_due()
 
-    def copy_unfinished_tables(self) -> None:
-        """Copy the last state of a job with tables that has ended early, at any cost. Call this after the block.
+    def copy_final_state(self) -> None:
+        """Copy the last state of a job that has ended, even if the budget does not allow it. Call this after the block.
 
-        Steps exchange so little of a large table that the budget may never allow a copy, and without one the job could
-        not continue on another number of servers.
+        A job that starts from this run needs the optimizer's state.
         """
         status = self._status
-        if not status.table_rows or status.state not in ("stopped", "failed"):
+        has_state = status.state in ("done", "stopped") or (status.state == "failed" and bool(status.table_rows))
+        if not has_state or not status.version:
             return
         if (status.version, status.state) == self._last_copied_state:
             return

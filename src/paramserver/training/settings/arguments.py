@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import shutil
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from numbers import Real
 from pathlib import Path
@@ -21,7 +22,7 @@ from paramserver.models.loading.file_versions import with_versions
 from paramserver.tabular.readers.data_profile import DataProfile
 from paramserver.tabular.readers.formats import column_choice
 from paramserver.tabular.readers.memory import open_table, write_table
-from paramserver.tabular.saved_model import SavedModel, write_theta
+from paramserver.tabular.saved_model import SavedModel, read_theta, write_theta
 from paramserver.tabular.source import Source
 from paramserver.tabular.warm_start import START_FILE
 from paramserver.training.directory.files import DATA_FOLDER
@@ -34,13 +35,14 @@ from paramserver.training.settings.framework_names import FAMILIAR_NAMES
 from paramserver.training.settings.given_shards import is_list_of_shards, join_shards, keys_for
 from paramserver.training.settings.held_out import hold_out, rows_of
 from paramserver.training.settings.private_calls import check_separate
-from paramserver.wire.errors import DataError, JobError, ModelError
+from paramserver.wire.errors import DataError, JobError, ModelError, RequestError
 from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.keywords import KEYWORDS, Sections, add_keywords, to_job_value
 from paramserver.wire.job.methods import METHODS
 from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.schema import LENGTH_KEYS, SECTIONS, Job, named_arrays
 from paramserver.wire.job.setting import MODEL
+from paramserver.wire.tensors.layout import theta_sha256
 
 #: The server repeats the job in every status message, so the arrays of `start` in it must be small.
 MAX_START_VALUES = 20_000
@@ -385,6 +387,10 @@ class Arguments:
         options[key] = value
 
     def _set_start(self, start: Any) -> None:
+        if isinstance(start, Result) and (run := _unchanged_run(start)) is not None:
+            # Only the run directory has the optimizer's state.
+            self._set("task", "start", run.relative_to(self.base) if run.is_relative_to(self.base) else run)
+            return
         model = start.model if isinstance(start, Result) else start
         if isinstance(model, TrainedModel):
             self._set("task", "start", model.saved)
@@ -406,6 +412,16 @@ class Arguments:
         for (section, key), name in names.items():
             sections[section][key] = name
         return Job.from_dict(sections, origin="train()").with_all_set()
+
+
+def _unchanged_run(result: Result) -> Path | None:
+    """Return the run directory of a result; None if it has none, or if their parameters are no longer the same."""
+    if result.run is None or result.model is None:
+        return None
+    with suppress(RequestError):
+        if theta_sha256(read_theta(result.run)) == theta_sha256(result.model.theta):
+            return result.run.resolve()
+    return None
 
 
 def _start_in_job(start: SavedModel | dict[str, Any]) -> dict[str, Any]:

@@ -69,7 +69,7 @@ def complete(job: Job, access: Access, logs_method: bool = False) -> Job:
 
 
 def log_method(note: str) -> None:
-    """Log the note that `fill_in` has returned, if there is one."""
+    """Log a note on the method of a run, such as the one that `fill_in` has returned, if there is one."""
     if note and _logs_method.get():
         log.warning("%s", note)
 

@@ -102,7 +102,7 @@ class TaskSection(SettingsSection):
     #: The arguments of the model.
     options: dict[str, Any] = setting({}, RESULT, JOB | ALL_METHODS, EVERY_WORKER)
     #: The parameters to start from: a run directory, a saved model, a file of parameters, or their values by name, such
-    #: as `{ w = [0.0], b = 0 }`; empty: the model's initial parameters.
+    #: as `{ w = [0.0], b = 0 }`; empty: the model's initial parameters. A run directory also has the optimizer's state.
     start: FileName | dict[str, Any] = setting(
         "", RESULT, JOB | LBFGS | ONLINE, WORKER, why_not={PRIVATE: "the earlier model is not covered by ε"}
     )

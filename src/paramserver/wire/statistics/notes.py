@@ -11,6 +11,9 @@ MAX_WARNINGS = 10
 #: Maximum number of characters in a warning.
 MAX_WARNING_CHARS = 500
 
+#: Begins the note that says whether `task.start` has carried the optimizer's state. This note is not a warning.
+START_NOTE_PREFIX = "start: "
+
 _SITE_PREFIX = "site {}, "
 
 

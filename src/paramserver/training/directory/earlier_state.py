@@ -1,0 +1,205 @@
+"""The optimizer's state and the rows' ages that a job takes over from the run in `task.start`.
+
+They come from the run's last snapshot, while θ comes from its result. The two differ if validation chose an earlier θ,
+so tensors are matched by name, and rows by key. The worker that sends the first parameters reads them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from paramserver.models.built_in import BUILT_IN
+from paramserver.models.embeddings import PLACEHOLDER
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.model_names import method_loader
+from paramserver.server.partition.optimizers import make_optimizer
+from paramserver.snapshots.parameters import Contents, Parameters
+from paramserver.system.mapped_files import release_pages
+from paramserver.tabular.saved_model import read_description
+from paramserver.tabular.warm_start import START_FILE
+from paramserver.training.directory.start_run import read_last_snapshot, start_run
+from paramserver.wire.errors import RequestError, StateError
+from paramserver.wire.job.methods import resolve
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.section import is_custom
+from paramserver.wire.statistics.notes import START_NOTE_PREFIX
+from paramserver.wire.tensors.embeddings import Table, TableRows, without_tables
+from paramserver.wire.tensors.layout import Array
+from paramserver.wire.tensors.partitions import partition_of
+from paramserver.worker.exchange.initial import EarlierState
+
+_CARRIED = START_NOTE_PREFIX + "the optimizer's state is carried over from {}"
+_NOT_CARRIED = START_NOTE_PREFIX + "the optimizer's state is not carried over, because {}"
+
+
+def read_earlier_state(
+    job: Job, access: Access, tables: Mapping[str, Table], theta: Mapping[str, Array]
+) -> EarlierState:
+    """Return what a job takes over besides its first parameters `theta`, with a note that says so or gives a reason."""
+    name = job.task.start
+    if not isinstance(name, str) or isinstance(access.objects.get(name), dict) or Path(name).name == START_FILE:
+        # Arrays are only initial values.
+        return EarlierState()
+    has_state = job.optimizer.name != "sgd" or job.optimizer.momentum > 0
+    if (run := start_run(job, access)) is None:
+        is_loss = has_state and not job.optimizer.uses_line_search
+        return EarlierState(_NOT_CARRIED.format("only a run directory has it") if is_loss else "")
+    earlier, _ = read_description(run)
+    reason = _why_other_method(job, earlier, name)
+    # A model that learns example by example has its state in θ.
+    if not reason and not has_state and not any(table.memory for table in tables.values()):
+        reason = "sgd without momentum has none"
+    needs_state = has_state and not reason
+    needs_ages = bool(tables) and bool(job.server.table_max_rows or job.server.table_max_age)
+    parts: list[Parameters] = []
+    version = 0
+    if needs_state or needs_ages:
+        try:
+            snapshots = read_last_snapshot(run, name, access)
+            parts = [each.parameters for each in snapshots if each.parameters is not None]
+            version = snapshots[0].version
+        except StateError as error:
+            reason = str(error) if needs_state else reason
+    dense = without_tables(theta, tables)
+    if needs_state and not reason:
+        reason = _why_other_arrays(_initial_state(job, access, parts[0]), parts[0], tables, dense, name)
+    note = _NOT_CARRIED.format(reason) if reason else _CARRIED.format(name)
+    if not parts:
+        return EarlierState(note)
+    initial = {} if reason else _initial_state(job, access, parts[0])
+    completions = {
+        table: partial(_complete_rows, job, initial, version, [part.tables[table] for part in parts])
+        for table in tables.keys() & parts[0].tables.keys()
+    }
+    if reason:
+        return EarlierState(note, tables=completions)
+    return EarlierState(note, _dense_state(job, initial, parts, dense), parts[0].earlier_updates + version, completions)
+
+
+def _why_other_method(job: Job, earlier: Job, name: str) -> str:
+    """Return why the state of an earlier job would mean something else in this one; empty if it means the same."""
+    if job.optimizer.uses_line_search:
+        return "what lbfgs has learnt about the loss is true only of the earlier data"
+    if earlier.privacy is not None:
+        return f"{name} was trained with privacy, so its state mostly reflects the noise"
+    if job.task.use != earlier.task.use and (job.task.use in BUILT_IN or earlier.task.use in BUILT_IN):
+        return f"{name} has trained another model, {earlier.task.name}"
+    before = _method_of(earlier)
+    for key, value in _method_of(job).items():
+        if value != before[key]:
+            return f"{name} was trained with another {key}: {before[key]}, not {value}"
+    return ""
+
+
+def _method_of(job: Job) -> dict[str, str]:
+    """Return the settings that decide which arrays the optimizer has, and in which units it gets its gradients."""
+    # A class of the user is in another file for each run.
+    optimizer = job.optimizer.name.rpartition(":")[2]
+    return {
+        "optimizer": f"{optimizer} with momentum" if job.optimizer.momentum else optimizer,
+        "local_update": job.train.local_update,
+        "reduce": job.train.reduce,
+        "standardize_label": str(job.data.standardize_label).lower(),
+    }
+
+
+def _initial_state(job: Job, access: Access, stored: Parameters) -> dict[str, float]:
+    """Return the first value of each array of the optimizer's state, in the optimizer's order."""
+    if not is_custom(job.optimizer.name):
+        state = make_optimizer(job.optimizer, False).init(1, job.train.dtype)
+        return {name: float(values[0]) for name, values in state._asdict().items()}
+    names = [*stored.optimizer_state]
+    # Only the server is sure to have the class. It refuses a state with other names.
+    with suppress(RequestError):
+        names = [*getattr(resolve(job, method_loader(access), ["optimizer.name"]).optimizer, "state", ())]
+    return dict.fromkeys(names, 0.0)
+
+
+def _why_other_arrays(
+    initial: Mapping[str, float], stored: Parameters, tables: Mapping[str, Table], dense: Mapping[str, Array], name: str
+) -> str:
+    """Return why a snapshot lacks the state of some tensor or table; empty if it has all of it.
+
+    Adam counts the updates of all tensors together, so one tensor cannot start afresh while the others continue.
+    """
+    if initial.keys() != stored.optimizer_state.keys():
+        return f"the optimizer in {name} had other arrays: {', '.join(stored.optimizer_state) or 'none'}"
+    shapes = {tensor.name: tensor.shape for tensor in stored.layout.whole.tensors}
+    for tensor, values in dense.items():
+        shape = shapes.get(tensor)
+        # Sparse data may have new features, whose weights are the last rows of a tensor.
+        fits = shape is not None and shape[1:] == values.shape[1:] and shape[:1] <= values.shape[:1]
+        if not fits and tensor != PLACEHOLDER:
+            return f"{name} did not train {tensor} as a dense tensor of this shape"
+    for table, declared in tables.items():
+        if table not in stored.tables or stored.tables[table].table.dim != declared.dim:
+            return f"{name} did not train {table} as an embedding table of this width"
+    return ""
+
+
+def _dense_state(
+    job: Job, initial: Mapping[str, float], parts: Sequence[Parameters], dense: Mapping[str, Array]
+) -> dict[str, dict[str, Array]]:
+    """Return each array of the state by tensor name. New features get the initial state."""
+    state: dict[str, dict[str, Array]] = {}
+    for name, first_value in initial.items():
+        stored = parts[0].layout.whole.views(np.concatenate([part.optimizer_state[name] for part in parts]))
+        state[name] = {}
+        for tensor, values in dense.items():
+            flat = np.full(values.size, first_value, job.train.dtype)
+            if tensor != PLACEHOLDER:
+                flat[: stored[tensor].size] = stored[tensor].ravel()
+            state[name][tensor] = flat
+    for tensor, values in dense.items():
+        _align(job, values.ravel(), [arrays[tensor] for arrays in state.values()])
+    return state
+
+
+def _complete_rows(
+    job: Job, initial: Mapping[str, float], version: int, parts: Sequence[Contents], block: TableRows
+) -> TableRows:
+    """Return some rows of θ with their state and their ages; see `EarlierState.tables`.
+
+    A row that was removed after validation chose θ gets the initial state, and keeps the version that θ has for it.
+
+    Args:
+        initial: see `_initial_state`; empty if only the ages are carried.
+        version: that of the snapshot.
+        parts: the rows of each server in the snapshot.
+    """
+    keys, rows, versions = block
+    state = [np.full_like(rows, first_value) for first_value in initial.values()]
+    if versions is not None:
+        versions = versions.copy()
+    elif parts[0].touched is not None:
+        versions = np.zeros_like(keys)
+    owners = partition_of(keys, len(parts))
+    for owner, part in enumerate(parts):
+        wanted = np.flatnonzero(owners == owner)
+        places = np.searchsorted(part.keys, keys[wanted])
+        is_stored = places < part.keys.size
+        is_stored[is_stored] = part.keys[places[is_stored]] == keys[wanted[is_stored]]
+        wanted, places = wanted[is_stored], places[is_stored]
+        for name, values in zip(initial, state, strict=True):
+            values[wanted] = part.state[name][places]
+        if versions is not None and part.touched is not None:
+            versions[wanted] = part.touched[places]
+        for column in part.columns.values():
+            release_pages(column)
+    _align(job, rows, state)
+    return TableRows(keys, np.hstack([rows, *state]), None if versions is None else versions - version)
+
+
+def _align(job: Job, theta: Array, arrays: Sequence[Array]) -> None:
+    """Change a state that determines θ, so that it gives this θ. See `Optimizer.align`."""
+    if not arrays or is_custom(job.optimizer.name):
+        return
+    optimizer = make_optimizer(job.optimizer, False)
+    if optimizer.align is not None:
+        state = type(optimizer.init(0, job.train.dtype))(*arrays)
+        optimizer.align(theta.astype(job.train.dtype, copy=False), state, job.optimizer.learning_rate)
