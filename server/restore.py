@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -38,6 +38,8 @@ _DIVIDED_ENTRIES = ("*.safetensors", "*.log", "waiting-*", FINISHED_FOLDER, RECO
 #: The entries that every server needs.
 _SHARED_ENTRIES = (MARKER_FILE, KEY_FILE, OLD_KEYS_FILE)
 
+_LEFT_OUT_REASON = "`paramserver restore` has left it out, so its state is only in the backup"
+
 
 class Restored(NamedTuple):
     """The outcome of `restore`."""
@@ -50,12 +52,15 @@ class Restored(NamedTuple):
     left_out: list[str]
 
 
-def restore(backup: Path, target: Path, servers: int | None = None, jobs: Sequence[str] = ()) -> Restored:
+def restore(
+    backup: Path, target: Path, servers: int | None = None, jobs: Sequence[str] = (), runs: Mapping[str, str] = {}
+) -> Restored:
     """Write the state of `servers` servers to a new folder, which appears only when it is complete and on disk.
 
     Args:
         servers: by default as many as in the backup. Then all jobs are kept.
         jobs: the names or ids of the jobs to divide. May be empty if only one job has parameters.
+        runs: the job id of each of `jobs` that names a run directory.
 
     Raises:
         RequestError: if `target` exists, a job is unknown or needs a single server, or no job is chosen among several.
@@ -63,10 +68,14 @@ def restore(backup: Path, target: Path, servers: int | None = None, jobs: Sequen
     """
     if os.path.lexists(target):
         raise RequestError(f"{target} exists already: name a new folder")
+    if target.resolve().is_relative_to(backup.resolve()):
+        raise RequestError(f"{target} is inside the backup: name a folder outside it")
     with ExitStack() as stack:
-        source = _Backup([stack.enter_context(closing(StateDirectory(each, read_only=True))) for each in _find(backup)])
+        source = _Backup(
+            [stack.enter_context(closing(StateDirectory(each, read_only=True))) for each in _state_folders(backup)]
+        )
         servers = servers or len(source.directories)
-        chosen = [source.find(job) for job in jobs]
+        chosen = [source.find(job, runs.get(job, "")) for job in jobs]
         try:
             folder = stack.enter_context(TemporaryFolder(target.parent))
             if servers == len(source.directories):
@@ -83,7 +92,7 @@ def restore(backup: Path, target: Path, servers: int | None = None, jobs: Sequen
     return outcome._replace(folders=folders_of(target, servers))
 
 
-def _find(backup: Path) -> list[Path]:
+def _state_folders(backup: Path) -> list[Path]:
     """Return the state directories in a backup."""
     numbers = [folder.name.removeprefix("server-") for folder in backup.glob("server-*")]
     count = 1 + max((int(number) for number in numbers if number.isdecimal()), default=0)
@@ -111,9 +120,15 @@ class _Backup:
         self._waiting_files = JobRecords(first)
         self._finished = first.results()
 
-    def find(self, job: str) -> JobRecord:
-        """Return the job with this name or id."""
-        if (record := self.job_list.get(self.job_list.id_of(job))) is None:
+    def find(self, job: str, id_in_run: str) -> JobRecord:
+        """Return the job with this name or id. If `job` names a run directory, `id_in_run` is the id of its job."""
+        named = self.job_list.get(self.job_list.id_of(job))
+        if id_in_run and named is not None and named.job_id != id_in_run:
+            raise RequestError(
+                f"{job!r} is the name of job {named.job_id}, but also the run directory of job {id_in_run}: use the id "
+                "of the job that you mean"
+            )
+        if (record := named or self.job_list.get(id_in_run)) is None:
             names = [each.name for each in self.job_list.records]
             hint = did_you_mean(job, names) or "."
             raise RequestError(f"the backup has no job {job!r}{hint} Its jobs are: {', '.join(names) or 'none'}")
@@ -125,27 +140,27 @@ class _Backup:
         if len(records) > 1:
             listed = ", ".join(f"{record.name} ({record.job_id})" for record in records)
             raise RequestError(
-                f"the backup has several jobs, and only those that you choose are divided again. Add --job for each "
-                f"job to keep. From the oldest to the newest, they are: {listed}"
+                "the backup has several jobs with parameters: add --job for each one that you want to keep on the new "
+                f"servers. The jobs are, oldest first: {listed}"
             )
         return records
 
     def is_current(self, record: JobRecord) -> bool:
         return record.job_id == self.job_list.current_id
 
-    def first_snapshot(self, record: JobRecord) -> Snapshot | None:
+    def coordinator_snapshot(self, record: JobRecord) -> Snapshot | None:
         """Return the coordinator's snapshot of the current job or of a waiting one; None for an earlier job."""
         if record.waiting:
             return self._waiting_files.read_snapshots(record.waiting[:1])[0]
         return self._current if self.is_current(record) else None
 
     def has_parameters(self, record: JobRecord) -> bool:
-        snapshot = self.first_snapshot(record)
+        snapshot = self.coordinator_snapshot(record)
         return record.job_id in self._finished if snapshot is None else snapshot.parameters is not None
 
-    def is_free_to_move(self, record: JobRecord, servers: int) -> bool:
+    def can_move_without_parameters(self, record: JobRecord, servers: int) -> bool:
         """Return whether a job has no parameters yet, and can run on this number of servers."""
-        snapshot = self.first_snapshot(record)
+        snapshot = self.coordinator_snapshot(record)
         if snapshot is None or snapshot.parameters is not None:
             return False
         return not _why_immovable(snapshot.current_job, servers)
@@ -159,7 +174,7 @@ class _Backup:
         parts = [part for each in self.directories if (part := each.read_finished(record.job_id)) is not None]
         is_complete = len(parts) == len(self.directories) and parts[0].job.server.servers == len(parts)
         if not is_complete or not all(versions_compatible(p.version, parts[0].version, p.job) for p in parts):
-            raise StateError(f"the backup lists job {record.name}, but not all servers had kept its parameters")
+            raise StateError(f"the backup lists job {record.name}, but some parts of its parameters are missing")
         return parts
 
 
@@ -176,12 +191,12 @@ def _divide(source: _Backup, chosen: Sequence[JobRecord], folders: Sequence[Path
         directories = [stack.enter_context(closing(StateDirectory(folder, MAX_FINISHED))) for folder in folders]
         # The current job comes last, because writing a job moves the one before it to the earlier jobs.
         for record in sorted(records.values(), key=source.is_current):
-            if record in chosen or source.is_free_to_move(record, servers):
+            if record in chosen or source.can_move_without_parameters(record, servers):
                 snapshots = _for_servers(record, source.snapshots(record), folders)
                 records[record.job_id] = _write(record, snapshots, directories, source.is_current(record))
                 outcome.versions[record.name] = snapshots[0].version
-            elif source.has_parameters(record) or source.first_snapshot(record) is not None:
-                records[record.job_id] = _left_out(record, source.first_snapshot(record))
+            elif source.has_parameters(record) or source.coordinator_snapshot(record) is not None:
+                records[record.job_id] = _left_out(record, source.coordinator_snapshot(record))
                 outcome.left_out.append(record.name)
         JobRecords(directories[0]).write([_with_servers(record, servers) for record in records.values()])
     return outcome
@@ -222,12 +237,13 @@ def _write(
 
 
 def _left_out(record: JobRecord, snapshot: Snapshot | None) -> JobRecord:
-    """Return the record of a job without its parameters; `snapshot` is its `first_snapshot`."""
-    if snapshot is None:
-        return record
-    end = JobOutcome("stopped", "it was left out when a backup was restored on another number of servers")
-    steps = max(0, snapshot.finished_steps)
-    return record.model_copy(update={"waiting": (), "failure": None, "end": end, "steps": steps})
+    """Return the record of a job without its parameters; `snapshot` is its `coordinator_snapshot`."""
+    is_done = record.end is not None and record.end.status == "done"
+    if snapshot is not None and (state := snapshot.engine) is not None:
+        is_done = state.phase == "done"
+        record = record.model_copy(update={"steps": state.finished_steps})
+    end = JobOutcome("done" if is_done else "stopped", _LEFT_OUT_REASON)
+    return record.model_copy(update={"waiting": (), "failure": None, "end": end})
 
 
 def _with_servers(record: JobRecord, servers: int) -> JobRecord:

@@ -5,10 +5,23 @@ from __future__ import annotations
 import os
 import socket
 from dataclasses import dataclass, field
+from typing import NamedTuple, Self
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import FEATURES, PROTOCOL
 from paramserver.worker.arithmetic import describe_platform
+
+
+class LastWork(NamedTuple):
+    """What a worker reports of its last stream, so that a restarted server can tell how far θ had come."""
+
+    version: int = 0
+    term: int = 0
+
+    @classmethod
+    def of(cls, work: pb.Work) -> Self:
+        """Return the values for `Join` after this work."""
+        return cls(work.version, work.assignments[0].term) if work.assignments else cls()
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ from paramserver.worker.exchange.server import WorkAbandoned
 from paramserver.worker.exchange.servers import Servers
 from paramserver.worker.exchange.stream import Stream
 from paramserver.worker.heartbeats import Heartbeats
-from paramserver.worker.identity import WorkerIdentity
+from paramserver.worker.identity import LastWork, WorkerIdentity
 
 
 class PullRows(NamedTuple):
@@ -135,8 +135,7 @@ class ProgramSession:
         self.joined = False
         #: None until the first server describes θ on the current stream.
         self._exchange: Exchange | None = None
-        #: The version of the last step since the job last began; see `Join.version`.
-        self._version = 0
+        self._last_work = LastWork()
         #: The last step that was pushed without examples, until the server has acknowledged it.
         self._empty_step: Step | None = None
 
@@ -149,7 +148,7 @@ class ProgramSession:
         self._exchange = None
         self._servers = Servers(streams, self._on_message)
         join = self._identity.join()
-        join.version = self._version
+        join.version, join.term = self._last_work
         await self._servers.join(join)
         self._heartbeats = Heartbeats(streams[0])
         with self._heartbeats.running():
@@ -167,7 +166,7 @@ class ProgramSession:
             case "job":
                 self._job = Job.from_json(message.job.job_json)
                 self._exchange = None
-                self._version = 0
+                self._last_work = LastWork()
                 self._servers.start_job(message.job.job_id)
                 self._heartbeats.set_interval(message.job.heartbeat_s)
                 await self._servers.send(pb.TrainRequest(pull=pb.PullWork(job_id=message.job.job_id)))
@@ -217,7 +216,8 @@ class ProgramSession:
         if exchange is None:
             raise ProtocolError("the server assigned a gradient without parameters")
         try:
-            self._version = work.version = await exchange.pull(work)
+            work.version = await exchange.pull(work)
+            self._last_work = LastWork.of(work)
             exchange.check_theta()
             if not self._servers.sent.remove_repeated(work):
                 await self._offer_steps(exchange, work)

@@ -34,7 +34,7 @@ from paramserver.worker.exchange.server import WorkAbandoned
 from paramserver.worker.exchange.servers import Servers
 from paramserver.worker.exchange.stream import Stream
 from paramserver.worker.heartbeats import Heartbeats
-from paramserver.worker.identity import WorkerIdentity
+from paramserver.worker.identity import LastWork, WorkerIdentity
 from paramserver.worker.reports import SCORING_KINDS, Reporter, scored_splits, send_warnings
 from paramserver.worker.runner import Compute, Runner, Stopwatch
 from paramserver.worker.training_loop import CONNECTION_ERRORS, Turn, train
@@ -103,8 +103,7 @@ class WorkerSession:
 
         #: The current job; empty when the worker knows that it has ended.
         self._job_id = ""
-        #: The version of the last work since the job last began; see `Join.version`.
-        self._version = 0
+        self._last_work = LastWork()
         #: None if there is no job, or if its setup failed.
         self._computation: GradientComputation | None = None
         #: Why this worker cannot do the job. The server is told when it assigns work.
@@ -133,7 +132,7 @@ class WorkerSession:
         join = self._identity.join(self._job_id, self.runner.processes, self.link.bytes_per_s)
         join.read_shards.extend(self._last_steps)
         join.reading_s = reading.longest_s
-        join.version = self._version
+        join.version, join.term = self._last_work
         await self.servers.join(join)
         self.runner.heartbeats = Heartbeats(streams[0], self.link.meter, reading)
         with (
@@ -174,7 +173,7 @@ class WorkerSession:
             raise ProtocolError("the server sent parameters without a layout")
         if not work.last:
             return False
-        self._version = work.version
+        self._last_work = LastWork.of(work)
         if work.HasField("heartbeat_s"):
             self.runner.heartbeats.set_interval(work.heartbeat_s)
         if self._exchange is not None:
@@ -262,7 +261,7 @@ class WorkerSession:
         last_id = self._job_id
         computation = self._computation
         self._job_id = started.job_id
-        self._version = 0
+        self._last_work = LastWork()
         self._last_reported_job_id = ""
         self._computation = self._exchange = self._deferred_error = None
         self.servers.start_job(started.job_id)

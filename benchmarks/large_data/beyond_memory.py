@@ -87,6 +87,7 @@ def measure_model(base: Path, megabytes: float, options: argparse.Namespace) -> 
         stages: dict[str, Callable[[], None]] = {
             "export": lambda: cluster.run("client", *export),
             "backup": lambda: cluster.run("client", "backup", "backup", *server),
+            "restore": lambda: cluster.run("client", "restore", "backup", "new", "--servers", str(options.servers + 1)),
             "restart": cluster.restart_servers,
             "next_day": lambda: cluster.train(model.next_day_job(), base / "runs/day2"),
             "export_earlier": lambda: cluster.run("client", *export),

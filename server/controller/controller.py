@@ -128,7 +128,7 @@ class Controller:
         #: The state that `_save_and_fail` has kept, from which the job can continue; otherwise None.
         self.last_state: Snapshot | None = None
         #: The version at which this controller began, and the later one that the job has lost, if any.
-        self.rollback = pb.Rollback(to_version=start.version)
+        self.rollback = pb.Rollback(to_version=start.version, term=term)
         #: Whether to log worker failures. False in the user's own process, where an exception reports them.
         self.logs_failures = True
 
@@ -378,8 +378,7 @@ class Controller:
                 membership.refuse(self.sessions[worker], self.job_id, reason)
             case ev.Warn(text) if self.job.program is not None:
                 log.warning("job %s: %s", self.job_id, text)
-                for session in filter(self.includes, self.sessions.values()):
-                    session.send(encode(pb.TrainResponse(notice=pb.Notice(text=text))))
+                self._notify(pb.Notice(text=text))
             case ev.Warn(text):
                 self.statistics.add_note(text)
             case ev.CombineStats():
@@ -527,21 +526,37 @@ class Controller:
             session.drop_tensors()
             return
         session.wal = self.wal
-        if self.job_id in (session.join.job_id, session.join.program):
-            self.note_lost_version(session.join.version)
-            # The stream may outlast this controller.
-            session.join.version = 0
+        join = session.join
+        # Terms can repeat after a backup was restored, so the version is compared too.
+        is_from_before = join.term <= self.rollback.term or join.version > self.engine.version
+        if self.job_id in (join.job_id, join.program) and is_from_before:
+            self.note_lost_version(join.version, session)
+        # The stream may outlast this controller.
+        join.version = 0
         started = pb.JobStarted(job_id=self.job_id, job_json=self.job.to_json(), rollback=self.rollback)
         started.heartbeat_s = self.engine.longest_heartbeat_s
         if self.job.privacy is not None:
             started.sampling_key = derived_key(self.secret, "sampling")
         self.feed(membership.introduce(session, self.job, started, self.partition.has_tables))
 
-    def note_lost_version(self, version: int) -> None:
-        """Warn of a rollback, once, if a process has seen a version of θ that the job has not reached."""
-        if version > self.engine.version and not self.rollback.from_version:
-            self.rollback.from_version = version
-            log.warning("job %s %s", self.job_id, describe_rollback(version, self.rollback.to_version))
+    def note_lost_version(self, version: int, joining: Session | None = None) -> None:
+        """Warn of a rollback if θ had this version before this controller began, and no higher one is known.
+
+        The worker that is `joining` gets no notice, because `JobStarted` tells it.
+        """
+        rollback = self.rollback
+        if version <= max(rollback.from_version, rollback.to_version):
+            return
+        rollback.from_version = version
+        log.warning("job %s %s", self.job_id, describe_rollback(version, rollback.to_version))
+        if self.job.program is not None:
+            self._notify(pb.Notice(rollback=rollback), joining)
+
+    def _notify(self, notice: pb.Notice, skipped: Session | None = None) -> None:
+        """Send a notice to the workers of a program."""
+        for session in filter(self.includes, self.sessions.values()):
+            if session is not skipped:
+                session.send(encode(pb.TrainResponse(notice=notice)))
 
     def announce_end(self, session: Session) -> None:
         """Tell a worker how the job has ended, once the final θ is durable."""

@@ -32,6 +32,9 @@ log = logging.getLogger(__name__)
 
 _BUSY_HEARTBEAT_INTERVAL_S = 1.0
 
+#: A follower that is stopping waits this much longer than the coordinator, which can name the server that is late.
+_RELEASE_GRACE_S = 1.0
+
 
 class Follower(WorkerHost):
     """The state that a follower's services share. Belongs to the event loop.
@@ -51,15 +54,17 @@ class Follower(WorkerHost):
         self._heartbeat_at = 0.0
         #: None if gradients are not logged.
         self._wal: WriteAheadLog | None = None
-        #: The version that was in memory when a coordinator was lost, by job id. Empty once a job has begun.
+        #: The version that was in memory when a coordinator was lost, by job id. Cleared when a job begins.
         self._last_versions: dict[str, int] = {}
-        #: The newest version that all servers are known to have saved.
+        #: Describes the updates that were not saved when the job left the memory. Cleared when a job begins.
+        self._unsaved = ""
+        #: The newest version that all servers have saved, as far as this one can tell.
         self._common_version = 0
         #: The coordinator's last command before a stop; None while the job may still train.
         self._release: pb.Release | None = None
         self._is_stopping = False
         #: Set when a coordinator stops leading this server.
-        self._is_alone = asyncio.Event()
+        self._lead_ended = asyncio.Event()
         if directory is not None:
             # The coordinator will say which snapshot is needed, so do not keep one in memory.
             directory.pop_newest()
@@ -94,9 +99,10 @@ class Follower(WorkerHost):
         self.cluster = lead.cluster
         self._send = send
         self._end_lead = end
-        self._is_alone.clear()
+        self._lead_ended.clear()
         if self.runner is not None:
             self._last_versions = {self.runner.job_id: self.runner.engine.version}
+            self._unsaved = self._describe_unsaved()
         self._set_runner(None)
         self._pop_receiver().close()
         await self._close_wal()
@@ -125,7 +131,7 @@ class Follower(WorkerHost):
         self.cluster = b""
         self._send = lambda _: None
         self._end_lead = lambda: None
-        self._is_alone.set()
+        self._lead_ended.set()
         self.end_streams()
 
     async def save_before_stop(self) -> None:
@@ -134,9 +140,10 @@ class Follower(WorkerHost):
         if not self.cluster:
             return
         self._send(pb.FollowResponse(stopping=pb.Stopping()))
+        timeout_s = stop_timeout_s(None if self.runner is None else self.runner.store) + _RELEASE_GRACE_S
         with suppress(TimeoutError):
-            async with asyncio.timeout(stop_timeout_s(None if self.runner is None else self.runner.store)):
-                await self._is_alone.wait()
+            async with asyncio.timeout(timeout_s):
+                await self._lead_ended.wait()
         self.stop_following(self.cluster)
 
     async def begin(self, begin: pb.Begin) -> None:
@@ -264,6 +271,7 @@ class Follower(WorkerHost):
             raise Unreachable("the coordinator is gone")
         self._set_runner(runner)
         self._last_versions = {}
+        self._unsaved = ""
         self._common_version = runner.engine.version
         self._release = None
         for session in self.sessions.values():
@@ -300,7 +308,6 @@ class Follower(WorkerHost):
     def _save(self, snapshot: Snapshot, common: int | None) -> None:
         send = self._send
         wal = self._wal
-        self._common_version = common or 0
 
         def write() -> None:
             if self._directory is None:
@@ -311,6 +318,9 @@ class Follower(WorkerHost):
             # The coordinator waits for the report, so send one whatever the error.
             failure = done.exception()
             error = "" if failure is None else describe_snapshot_error(failure)
+            if not error and not self._is_stopping:
+                # Assume that the others succeed too. In a stop, the coordinator says whether they have.
+                self._common_version = snapshot.version
             if wal is not None and error:
                 wal.snapshot_failed(error)
             elif wal is not None:
@@ -383,18 +393,21 @@ class Follower(WorkerHost):
         """Finish writing before the process ends. Return a description of the updates that are lost; usually empty."""
         await asyncio.get_running_loop().run_in_executor(None, self._thread.shutdown)
         self._receiver.close()
-        wal = self._wal
+        unsaved = self._unsaved if self.runner is None else self._describe_unsaved()
         await self._close_wal()
+        return unsaved
+
+    def _describe_unsaved(self) -> str:
+        """Describe the updates in memory that a restart would lose; usually empty."""
         runner = self.runner
         if runner is None or self._directory is None or runner.job.server.durability == "none":
             return ""
         if self._release is not None:
             return self._release.unsaved
-        saved = max(self._common_version, 0 if wal is None else wal.durable)
+        saved = max(self._common_version, 0 if self._wal is None else self._wal.durable)
         if saved >= runner.engine.version:
             return ""
-        unsaved = describe_unsaved(runner.job_id, runner.engine.version, saved)
-        return f"the coordinator does not answer. As far as this server knows, {unsaved}"
+        return f"{describe_unsaved(runner.job_id, runner.engine.version, saved)}: another server does not answer"
 
 
 @contextmanager

@@ -197,6 +197,8 @@ class JobManager(WorkerHost):
                     continued_snapshot(newest, initial_snapshot.job), submitted_by=initial_snapshot.submitted_by
                 )
             resumed = self.kinds.new_controller(initial_snapshot)
+            if controller.engine.phase == "failed" and isinstance(resumed, Controller):
+                resumed.note_lost_version(controller.engine.version)
             resumed.engine.leases.inherit_placement(controller.engine.leases, returning, resumed.clock())
             await self.save_and_activate(resumed, initial_snapshot, uploaded_snapshots, record)
         finally:
@@ -345,7 +347,7 @@ class JobManager(WorkerHost):
                 raise Unreachable(self.followers.why_not_connected)
 
     async def save_before_stop(self) -> None:
-        """Save what needs the workers, while they are still connected. `close` saves the rest."""
+        """Save the state that only the workers have, while they are still connected. `close` saves the rest."""
         await self.persistence.save_before_stop()
 
     async def close(self) -> str:

@@ -215,8 +215,10 @@ class JobQueue:
             earlier = await manager.earlier_jobs.last_snapshot(job_id)
             local = None if earlier is None else earlier[0]
         if local is None and steps < 0:
-            # The client submits the job next.
-            manager.earlier_jobs.forget(job_id)
+            known = self._job_list.get(job_id)
+            # The client submits the job next, unless it is a program that has trained. That one must stay ended.
+            if job.program is None or known is None or not known.steps:
+                manager.earlier_jobs.forget(job_id)
             return False
         initial_snapshot = None if local is None else _checked_continuation(local, job)
         if initial_snapshot is not None and initial_snapshot.finished_steps >= steps:

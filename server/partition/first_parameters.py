@@ -137,7 +137,7 @@ def _receive_values(draft: InitialInProgress, offset: int, payload: memoryview) 
     is_state = 0 < layout.size <= offset
     if not is_finite(values):
         fault = layout.describe_not_finite(offset % layout.size, values)
-        raise TensorError(f"the optimizer's state of {fault}" if is_state else fault)
+        raise TensorError(f"in the optimizer's state, {fault}" if is_state else fault)
     if is_state:
         draft.state += values.data
     else:

@@ -325,7 +325,7 @@ class StateDirectory:
             raise StateError(
                 f"state directory {self.path}: job {self._newest.job_id} was saved by {servers}, "
                 f"but this server is one of {partitions}; nothing was deleted. Start the servers as before. To "
-                "change their number, back them up with `paramserver backup`, and then run "
+                "change the number of servers, run `paramserver backup`, and then "
                 f"`paramserver restore --servers {partitions}`"
             )
 

@@ -127,6 +127,7 @@ sys.exit("pyarrow" in sys.modules)
     assert subprocess.run([sys.executable, "-c", code], timeout=60).returncode == 0
 
 
-def test_a_program_that_cannot_repeat_steps_needs_a_rank() -> None:
-    with pytest.raises(ps.RequestError, match="repeat=False cannot be combined with rank=None"):
-        ps.connect("127.0.0.1:1", "job", rank=None, workers=2, repeat=False)
+@pytest.mark.parametrize(("name", "value"), [("rank", None), ("max_delay", 1), ("backup_workers", 1)])
+def test_a_program_that_cannot_repeat_steps_refuses_settings_that_repeat_or_drop_them(name: str, value: Any) -> None:
+    with pytest.raises(ps.RequestError, match=f"repeat=False cannot be combined with {name}"):
+        ps.connect("127.0.0.1:1", "job", workers=2, repeat=False, **{"rank": 0, name: value})

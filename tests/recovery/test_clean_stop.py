@@ -15,7 +15,7 @@ import pytest
 import paramserver as ps
 from paramserver.server.jobs.durability.clean_stop import STOP_TIMEOUT_S
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
-from tests.support.processes.servers import Servers
+from tests.support.processes.servers import Servers, kill
 from tests.support.storage.file_size_limit import resource_limit
 from tests.support.workloads.counting import ONE, connect, count, in_thread, total
 
@@ -135,3 +135,35 @@ def test_a_follower_can_stop_without_a_job_without_a_coordinator_and_after_the_e
     assert [servers.stop(1), servers.stop(0)] == [0, 0]
     servers.start(1)
     assert servers.stop(1) == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("count", "durability"), [(1, "snapshot"), (2, "snapshot"), (2, "log")])
+def test_steps_without_data_are_saved_too(cluster: Cluster, count: int, durability: str) -> None:
+    servers, steps = Servers(cluster, count, keep=True), []
+    with connect(servers.addresses, "job", mode="async", durability=durability, repeat=False) as server:
+        for step in server.steps():
+            steps.append(step)
+            if step in (1, 3):
+                assert servers.stop(count - 1) == 0
+                servers.start(count - 1)
+            server.push(None if step in (1, 2) else ONE)
+    assert (steps, total(servers.addresses, "job")) == ([0, 1, 2, 3, 4], 3)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("killed", [0, 2])
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_after_the_crash_of_another_server_a_follower_says_whether_updates_are_lost(
+    cluster: Cluster, killed: int, is_saved: bool
+) -> None:
+    servers = Servers(cluster, 3, keep=True)
+    leave_after(servers.addresses, 20)
+    if is_saved:
+        with ps.Client(servers.addresses) as client:
+            client.checkpoint()
+    kill(servers.controls[killed].process)
+    if killed:
+        until(lambda: "trying to reach all servers again" in cluster.logs(), "several attempts to connect")
+    assert servers.stop(1) == (0 if is_saved else 1)
+    assert ("has reached version 20, but" in cluster.logs()) != is_saved

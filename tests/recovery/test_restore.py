@@ -104,15 +104,18 @@ def test_only_the_chosen_jobs_move_and_the_programs_of_the_others_get_an_error(c
         restore(backup, cluster.folder / "new", 3)
     with pytest.raises(ps.RequestError, match=r"no job 'frist'.*first"):
         restore(backup, cluster.folder / "new", 3, ["frist"])
+    with pytest.raises(ps.RequestError, match="but also the run directory of job other"):
+        restore(backup, cluster.folder / "new", 3, ["first"], {"first": "other"})
     restored = restore(backup, cluster.folder / "new", 3, ["third", "first"])
     assert (restored.versions, restored.left_out) == ({"first": 1, "third": 3}, ["second", "running"])
     assert len([*(cluster.folder / "new").rglob("*.safetensors")]) == 2 * 3
     address = start_from(cluster, restored.folders).addresses
     assert count(address, "first", steps=4) == ([1, 2, 3], 4)
     assert total(address, "third") == 3
-    with pytest.raises(ps.RequestError, match="no longer has its θ"):
-        count(address, "second", steps=4)
-    with pytest.raises(ps.RequestError, match="left out when a backup was restored"):
+    for steps in (4, 5):
+        with pytest.raises(ps.RequestError, match=r"no longer has its θ\. It is done .* only in the backup"):
+            count(address, "second", steps=steps)
+    with pytest.raises(ps.RequestError, match=r"stopped: .* only in the backup"):
         connect(address, "running", mode="async", steps=None)
 
 
@@ -175,6 +178,8 @@ def test_a_restore_that_fails_leaves_nothing(cluster: Cluster) -> None:
     before = sorted(os.listdir(cluster.folder))
     with pytest.raises(ps.RequestError, match="exists already"):
         restore(backup, backup, 3)
+    with pytest.raises(ps.RequestError, match="inside the backup"):
+        restore(backup, backup / "new")
     with pytest.raises(ps.StateError, match="belongs to 2 servers, but the backup has the state of 1"):
         restore(backup / "server-0", new, 3)
     with pytest.raises(ps.StateError, match=r"has no server\.json"):

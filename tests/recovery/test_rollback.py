@@ -164,3 +164,37 @@ def test_with_the_log_a_crash_raises_nothing(cluster: Cluster) -> None:
                 servers.kill(step // 2)
             server.push(ONE)
     assert (steps, total(servers.addresses, "job")) == ([0, 1, 2, 3, 4], 5)
+
+
+def test_a_rank_that_returns_first_hears_of_the_rollback_from_a_later_one(cluster: Cluster) -> None:
+    servers = Servers(cluster, 1, keep=True)
+    settings = {"mode": "async", "workers": 2, "steps": None, "repeat": False}
+    early = connect(servers.addresses, "job", **settings)
+    early_steps = early.steps()
+    next(early_steps)
+    checkpoint(servers)
+    late = connect(servers.addresses, "job", rank=1, **settings)
+    for step in late.steps():
+        if step == 5:
+            break
+        late.push(ONE)
+    servers.kill(0)
+    # θ passes the lost version, while the only worker that has seen it is still computing.
+    for _ in range(10):
+        early.push(ONE)
+        next(early_steps)
+    message = "from version 5 to the saved version 0"
+    with pytest.raises(ps.RolledBack, match=message), late:
+        late.push(ONE)
+    with pytest.raises(ps.RolledBack, match=message), early:
+        early.push(ONE)
+    assert rollbacks(cluster.logs()) == [(5, 0)]
+
+
+def test_a_failed_job_that_is_resumed_from_an_earlier_version_says_so(cluster: Cluster) -> None:
+    servers = Servers(cluster, 1, keep=True)
+    push(servers, 3, absent_s=2)
+    until(lambda: servers.coordinator.status().state == "failed", "the job to fail without workers")
+    with ps.Client(servers.addresses) as client:
+        client.resume("job")
+    assert rollbacks(cluster.logs()) == [(3, 0)]

@@ -207,7 +207,7 @@ def test_ftrl_continues_from_the_parameters_that_the_run_returned(model: str, ch
         ({"optimizer": "sgd"}, {"optimizer": "sgd"}, "sgd without momentum has none"),
         ({"reduce": "sum"}, {}, "another reduce: sum, not mean"),
         (DIFFERENCE, {}, "another local_update"),
-        ({"optimizer": "lbfgs", "learning_rate": None}, {"optimizer": "lbfgs", "learning_rate": None}, "what lbfgs"),
+        ({"optimizer": "lbfgs", "learning_rate": None}, {"optimizer": "lbfgs", "learning_rate": None}, "the state of"),
         ({"durability": "none"}, {}, "first has no snapshot"),
     ],
 )
@@ -273,6 +273,15 @@ def test_a_result_whose_parameters_were_edited_is_not_replaced_by_its_directory(
     first.theta["w"][:] = 0
     now = ps.train(Line, (X, Y), steps=1, start=first, **ADAM)
     assert now.theta_sha256 == ps.train(Line, (X, Y), steps=1, **ADAM).theta_sha256
+
+
+@pytest.mark.parametrize("run", ["day1", "~/day1"])
+def test_a_result_leads_to_its_run_from_any_working_directory(monkeypatch: pytest.MonkeyPatch, run: str) -> None:
+    first = ps.train(Line, (X, Y), steps=3, run=run, **ADAM)
+    assert note_of(ps.train(Line, (X, Y), steps=3, start=first, **ADAM)).startswith(CARRIED)
+    Path("elsewhere").mkdir()
+    monkeypatch.chdir("elsewhere")
+    assert note_of(ps.train(Line, (X, Y), steps=3, start=first, **ADAM)).startswith(CARRIED)
 
 
 def test_your_own_model_trains_for_one_epoch_unless_it_stops_early() -> None:

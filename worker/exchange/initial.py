@@ -78,8 +78,8 @@ async def send_initial(
                 await server.stream.send(pb.TrainRequest(initial=message), chunk)
     for number, name in enumerate(tables):
         if number in rows:
-            complete = earlier.tables.get(name)
-            await _send_rows(servers, header(table=number), rows[number], tables[name].dim, layout.dtype, complete)
+            add_state = earlier.tables.get(name)
+            await _send_rows(servers, header(table=number), rows[number], tables[name].dim, layout.dtype, add_state)
 
 
 def chunks_of(arrays: Mapping[str, Array], part: Layout, chunk_bytes: int) -> Iterator[Chunk]:
@@ -104,19 +104,19 @@ async def _send_rows(
     table: TableRows,
     dim: int,
     dtype: np.dtype[Any],
-    complete: Callable[[TableRows], TableRows] | None,
+    add_state: Callable[[TableRows], TableRows] | None,
 ) -> None:
     streams = [server.stream for server in servers]
     rows_sent = [0] * len(servers)
-    if complete is None:
+    if add_state is None:
         newest = 0 if table.versions is None else int(table.versions.max(initial=0))
-        complete = partial(_counted_from, newest)
-    empty = complete(_adapted(table.select(slice(0)), dim, dtype))
+        add_state = partial(_counted_from, newest)
+    empty = add_state(_adapted(table.select(slice(0)), dim, dtype))
     header.has_versions = empty.versions is not None
     columns = [values for values in table if values is not None]
     # Copy one message's worth of rows at a time, because they may not fit in memory.
     for block in row_blocks(*columns, rows=max(1, servers.first.welcome.chunk_bytes // empty.row_bytes)):
-        rows = complete(_adapted(table.select(block), dim, dtype))
+        rows = add_state(_adapted(table.select(block), dim, dtype))
         owners = partition_of(rows.keys, len(servers))
         for owner in np.unique(owners).tolist():
             row_indices = np.flatnonzero(owners == owner)

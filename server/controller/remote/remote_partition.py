@@ -168,7 +168,7 @@ class RemotePartition:
         return self.ask("saved", pb.FollowRequest(save=pb.Save(common=common)))
 
     def release(self, unsaved: str) -> Answer:
-        """Tell the follower how the last snapshot before a stop has ended, and ask for `released`."""
+        """Tell the follower whether the final snapshot was saved, and ask for `released`."""
         return self.ask("released", pb.FollowRequest(release=pb.Release(unsaved=unsaved)))
 
     async def send_snapshot(self, snapshot: Snapshot) -> None:

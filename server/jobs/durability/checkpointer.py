@@ -58,7 +58,7 @@ class Checkpointer:
         #: Another snapshot became due while one was being written.
         self._became_due = False
         #: `save_last` has closed the inbox between two events, so the state can be copied at any time.
-        self._is_still = False
+        self._has_closed_inbox = False
         self._directory = directory
         #: The newest version of θ that every server can restore.
         self._common_version = common_version
@@ -71,7 +71,7 @@ class Checkpointer:
         self._phase = controller.engine.phase
         self._job = controller.job
         #: The state of the last snapshot; None if it has failed.
-        self._saved_state: tuple[int, str, Job] | None = self._state
+        self._saved_state: tuple[int, int, str, Job] | None = self._state
         self._last: tuple[Saved, float] | None = None
         #: The version that was on disk before this checkpointer took a snapshot.
         self._initial_version = directory.newest_version
@@ -123,7 +123,7 @@ class Checkpointer:
         inbox = self._controller.inbox
 
         def close_inbox() -> None:
-            self._is_still = True
+            self._has_closed_inbox = True
             inbox.close(error)
 
         if self._remotes:
@@ -131,9 +131,11 @@ class Checkpointer:
             with suppress(ParamserverError):
                 await inbox.between_events(close_inbox)
         await self._pause()
-        self._is_still = False
+        self._has_closed_inbox = False
         version = self._controller.engine.version
         saved = max(self._common_version or 0, 0 if self._wal is None else self._wal.durable)
+        if not has_valid_state(self._controller) and saved < version:
+            log.warning("%s, because it has failed", describe_unsaved(self._controller.job_id, version, saved))
         if not self._is_due() or saved >= version:
             self._log_unsaved()
             return ""
@@ -247,8 +249,10 @@ class Checkpointer:
             self._log_needs_another = True
 
     @property
-    def _state(self) -> tuple[int, str, Job]:
-        return self._controller.engine.version, self._controller.engine.phase, self._controller.job
+    def _state(self) -> tuple[int, int, str, Job]:
+        engine = self._controller.engine
+        # A push without examples finishes a step, but makes no new version.
+        return engine.version, sum(engine.clocks), engine.phase, self._controller.job
 
     @property
     def _has_parameters(self) -> bool:
@@ -262,7 +266,7 @@ class Checkpointer:
             self._became_due = True
             return self._pending
         taken_at = time.monotonic()
-        copying = self._copy_now() if self._is_still else self._controller.inbox.between_events(self._copy)
+        copying = self._copy_now() if self._has_closed_inbox else self._controller.inbox.between_events(self._copy)
         self._pending = pending = asyncio.ensure_future(self._write(copying))
         pending.add_done_callback(lambda done: self._on_written(done, taken_at))
         return pending

@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 #: How long a server that is stopping waits for the others, if its state is small.
 STOP_TIMEOUT_S = 15.0
 
-#: A large state adds the time in which this speed would move it. Several snapshots may be written one after another.
+#: The timeout grows by the time to write θ at this speed. It is low, because several snapshots may follow each other.
 _SLOWEST_BYTES_PER_S = 2e6
 
 
@@ -88,9 +88,10 @@ class CleanStop:
         timeout_s = stop_timeout_s(controller.store if isinstance(controller, Controller) else None)
 
         def give_up() -> None:
-            late = " and ".join(remote.name for remote in remotes if remote.owes_answer) or "a server"
-            for remote in remotes:
-                remote.disconnect(Unreachable(f"{late} did not answer within {timeout_s:.0f} s"))
+            late = [remote for remote in remotes if remote.owes_answer]
+            names = " and ".join(remote.name for remote in late)
+            for remote in late:
+                remote.disconnect(Unreachable(f"{names} did not answer within {timeout_s:.0f} s"))
 
         timer = asyncio.get_running_loop().call_later(timeout_s, give_up)
         try:

@@ -153,7 +153,8 @@ class ProgramJobs:
         if await self._jobs.queue.resume(record.job_id, job, caller):
             return
         if record.steps or not self._jobs.keeps_results:
-            raise RequestError(f"the job cannot continue: the server no longer has its θ. {_NEW_NAME_ADVICE}")
+            ending = "" if record.end is None else f" It {record.end}."
+            raise RequestError(f"the job cannot continue: the server no longer has its θ.{ending} {_NEW_NAME_ADVICE}")
         # The job never had parameters, so nothing is lost if it starts from the beginning.
         await self._jobs.queue.submit(record.job_id, job, caller)
 
@@ -212,7 +213,7 @@ class ProgramJobs:
         return controller if isinstance(controller, Controller) else None
 
     def rollback_of(self, job_id: str) -> pb.Rollback | None:
-        """Return how a job came back after the last restart; None unless it is the current one."""
+        """Return a job's last rollback; None unless it is the current job."""
         controller = self._jobs.controller
         return controller.rollback if isinstance(controller, Controller) and controller.job_id == job_id else None
 

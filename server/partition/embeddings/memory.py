@@ -28,9 +28,9 @@ INDEX_GROWTH_BYTES = 16
 CHECK_EVERY_BYTES = 4_000_000
 
 ADVICE = (
-    "Continue on more servers with `paramserver backup` and `paramserver restore --servers N` or, if `train` starts "
-    "them, with a higher --servers. Or limit the tables with server.table_max_rows; to keep the job's progress, set "
-    "the limit with `paramserver set`. See docs/large-data.md#large-models"
+    "Continue on more servers: use `paramserver backup` and `paramserver restore --servers N`, or raise --servers if "
+    "`train` starts the servers. You can also limit the tables with server.table_max_rows. To keep the job's progress, "
+    "set the limit with `paramserver set`; see docs/large-data.md#large-models"
 )
 
 

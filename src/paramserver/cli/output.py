@@ -14,7 +14,7 @@ from paramserver.client.progress.view import View, phase
 from paramserver.client.progress.words import format_count, name_of_loss, platform_text, scores_text
 from paramserver.training.results.result import Result
 from paramserver.wire.errors import ModelError
-from paramserver.wire.job.states import name_of_end
+from paramserver.wire.job.states import describe_rollback, name_of_end
 from paramserver.wire.security.printable import printable
 
 if TYPE_CHECKING:
@@ -129,6 +129,8 @@ def print_status(status: Status, server: str = "") -> None:
     console.print(fit_to_terminal(console, View(status, server)))
     for line in filter(None, (*_platforms(status), status.unrepeatable)):
         print(line)
+    if status.rollback.from_version:
+        print(f"the job {describe_rollback(status.rollback.from_version, status.rollback.to_version)}")
 
 
 def _platforms(status: Status) -> list[str]:

@@ -259,7 +259,7 @@ def restore(
         list[str] | None,
         typer.Option(
             metavar="JOB",
-            help="The name, id or run directory of a job to keep on another number of servers. Can be repeated.",
+            help="A job to keep when the number of servers changes: its name, id or run directory. Can be repeated.",
             show_default="the only job with parameters",
         ),
     ] = None,
@@ -271,12 +271,13 @@ def restore(
     from paramserver.server import restore as backups
 
     with transfers_on_stderr():
-        restored = backups.restore(backup, state, servers, [_job_of_run(each) for each in job or ()])
+        restored = backups.restore(backup, state, servers, job or [], {each: _job_of_run(each) for each in job or ()})
     count = len(restored.folders)
     for name, version in restored.versions.items():
         print(f"job {name} is ready for {format_count(count, 'server')}, at version {version}")
     if restored.left_out:
-        print(f"warning: only the backup has the state of {', '.join(restored.left_out)}", file=sys.stderr)
+        names = ", ".join(restored.left_out)
+        print(f"warning: these jobs were left out, so their state is only in the backup: {names}", file=sys.stderr)
     print("start the server with:" if count == 1 else "copy each folder to its machine, and start its server with:")
     for number, folder in enumerate(restored.folders):
         partition = f" --partition {number}/{count}" if count > 1 else ""
@@ -286,10 +287,10 @@ def restore(
 
 
 def _job_of_run(job: str) -> str:
-    """Return the id of the job in a run directory; anything else is returned as it is."""
+    """Return the id of the job in a run directory; empty if `job` names none."""
     with suppress(OSError, ValueError):
         return read_origin(Path(job)).job_id
-    return job
+    return ""
 
 
 def checkpoint(server: Server = "") -> None:

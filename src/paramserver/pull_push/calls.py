@@ -118,7 +118,7 @@ class Calls:
         make_printable(response)
         return response
 
-    def poll_patiently(self, job_id: str) -> pb.PollProgramResponse:
+    def poll_with_retries(self, job_id: str) -> pb.PollProgramResponse:
         """Return the state of a job, as soon as the server answers."""
         return self._call(lambda: self._stub.PollProgram(pb.PollProgramRequest(job_id=job_id)))  # type: ignore[no-any-return]
 

@@ -105,11 +105,8 @@ def connect(
     address = chosen_address(address)
     name = chosen_name(name)
     rank, workers = chosen_share(rank, workers)
-    if not repeat and rank is None:
-        raise RequestError(
-            "repeat=False cannot be combined with rank=None, where any worker may have to repeat another's step: give "
-            "each worker its own rank"
-        )
+    if not repeat:
+        _check_steps_count_once(rank, settings)
     finished_ok = finished_ok or is_launched()
     settings |= {"steps": steps, "updates": updates}
     settings = {key: value for key, value in settings.items() if value is not None}
@@ -121,6 +118,8 @@ def connect(
         on_error.callback(calls.close)
         if init is None and tables is None:
             job_id, job = _join_by_name(calls, name, rank, workers, settings, finished_ok)
+            if not repeat:
+                _check_steps_count_once(rank, settings_of(job))
             initial_theta = dense = None
         else:
             init = by_name("init", {} if init is None else init)
@@ -139,6 +138,18 @@ def connect(
         on_error.pop_all()
     note_connected()
     return connection
+
+
+def _check_steps_count_once(rank: int | None, settings: Mapping[str, Any]) -> None:
+    """Refuse what makes a program with `repeat=False` repeat or lose steps, even if no server crashes."""
+    if rank is None:
+        raise RequestError(
+            "repeat=False cannot be combined with rank=None, because any worker may then have to repeat another "
+            "worker's step: give each worker its own rank"
+        )
+    for name in ("max_delay", "backup_workers"):
+        if settings.get(name):
+            raise RequestError(f"repeat=False cannot be combined with {name}, which drops late pushes: leave one out")
 
 
 def _open(calls: Calls, name: str, requested: Job, finished_ok: bool) -> tuple[str, Job]:

@@ -268,7 +268,7 @@ class Connection:
 
     def _stop(self, reason: str, leaving_rank: int | None) -> None:
         if self._source.end is None:
-            progress = self._calls.poll_patiently(self._job_id)
+            progress = self._calls.poll_with_retries(self._job_id)
             is_running = progress.state not in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED)
             if is_running and (lost := self._describe_lost_pushes(progress)):
                 error_class = JobFailed if self._may_repeat else RolledBack

@@ -53,7 +53,6 @@ class StepSource:
         self._label = label
         self._step_number = step_number
         self._ends_by_rule = ends_by_rule(job)
-        self._logs_pushes = job.server.durability == "log"
         self._may_repeat = may_repeat
         #: Set once the job is done or stopped, and its result is saved.
         self.end: pb.PollProgramResponse | None = None
@@ -72,9 +71,12 @@ class StepSource:
         #: The version of the last step, or the one after it once the server has applied that step's gradient.
         self._version = 0
         self._is_push_empty = False
-        #: As of the last `JobStarted`, and as of the last step; None before the first.
-        self._rollback: pb.Rollback | None = None
-        self._reported_rollback: pb.Rollback | None = None
+        #: The newest rollback that the server has described.
+        self._rollback = pb.Rollback()
+        #: The term of the first step since this worker last reported a rollback; None before that step.
+        self._first_term: int | None = None
+        #: Whether the server logs the pushes. θ can then be ahead of the disk, but only by unconfirmed pushes.
+        self._is_logged = False
         self._rollback_error: RolledBack | None = None
         self._rows: Rows | None = None
         self._refreshed: Refreshed | None = None
@@ -191,7 +193,8 @@ class StepSource:
 
     def describe_rollback(self, rollback: pb.Rollback) -> str:
         """Return the words that follow "θ" in a message about a rollback."""
-        lost_version = max(self._version, rollback.from_version)
+        # After a rollback, the version of the last step is no longer the lost one.
+        lost_version = max(0 if self._has_rolled_back else self._version, rollback.from_version)
         if lost_version <= rollback.to_version:
             # Only an empty push is lost.
             return f"has gone back to the saved version {rollback.to_version}"
@@ -227,6 +230,9 @@ class StepSource:
             case Step():
                 if self._has_just_joined:
                     self._report_lost_steps(event)
+                if self._first_term is None:
+                    self._first_term = event.assignment.term
+                self._is_logged = event.job.server.durability == "log" and not event.is_in_round
                 self._offered_step = event
                 self._version = event.version
                 self._paused_step = None
@@ -236,6 +242,8 @@ class StepSource:
                 self._rows = event
             case Refreshed():
                 self._refreshed = event
+            case pb.Notice() if event.HasField("rollback"):
+                self._on_rollback_notice(event.rollback)
             case pb.Notice():
                 self.warn(printable(event.text))
             case pb.JobStarted():
@@ -256,24 +264,34 @@ class StepSource:
         """Warn about pushes that were lost with a connection. `step` is the first step after reconnecting."""
         number = self._step_number(step.assignment)
         last = self._last_pushes.get(step.assignment.shard)
-        rollback = self._rollback
-        assert rollback is not None
-        is_known_to_server = bool(rollback.from_version) and self._reported_rollback not in (None, rollback)
-        self._reported_rollback = rollback
-        # With the log, θ can be ahead of the disk, but only by pushes that are not confirmed yet.
-        is_logged = self._logs_pushes and not step.is_in_round
-        has_gone_back = not is_logged and (is_known_to_server or step.version < self._version)
+        has_gone_back = self._is_rollback_new() or (step.version < self._version and not self._is_logged)
         was_acknowledged = isinstance(self._outcome, pb.Acknowledged) and is_same_step(self._outcome, step.assignment)
         if has_gone_back or was_acknowledged or (last is not None and step.assignment.step < last.step):
+            message = f"θ {self.describe_rollback(self._rollback)}, so the next step is step {number}"
             self._has_rolled_back = True
+            self._first_term = None
             self._unconfirmed_push = None
-            self.report_rollback(f"θ {self.describe_rollback(rollback)}, so the next step is step {number}")
+            self.report_rollback(message)
         elif last is not None and step.assignment.step == last.step:
             self.warn(f"the push of step {number} was lost with the connection, so it is repeated")
         elif self._unconfirmed_push is not None and self._unconfirmed_push.shard != step.assignment.shard:
             self.warn(
                 f"the server has not confirmed step {self._step_number(self._unconfirmed_push)}, so it may be repeated"
             )
+
+    def _on_rollback_notice(self, rollback: pb.Rollback) -> None:
+        """Report a rollback that the server has learnt of from a worker that came back after this one."""
+        self._rollback = rollback
+        # If this worker has only just joined, its first step reports the rollback.
+        if self._is_rollback_new() and not self._has_just_joined:
+            self._first_term = None
+            self.report_rollback(f"θ {describe_rollback(rollback.from_version, rollback.to_version)}")
+
+    def _is_rollback_new(self) -> bool:
+        """Return whether the server knows of a rollback that came after this worker's first step, and is unreported."""
+        if self._is_logged or self._first_term is None:
+            return False
+        return bool(self._rollback.from_version) and self._first_term <= self._rollback.term
 
     def _report_refusal(self, refusal: pb.Refusal) -> None:
         self._last_pushes.pop(refusal.shard, None)

@@ -271,9 +271,11 @@ class Selection(_message.Message):
     def __init__(self, dense: bool = ..., keys: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class Rollback(_message.Message):
-    __slots__ = ("from_version", "to_version")
+    __slots__ = ("from_version", "to_version", "term")
     FROM_VERSION_FIELD_NUMBER: _ClassVar[int]
     TO_VERSION_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     from_version: int
     to_version: int
-    def __init__(self, from_version: _Optional[int] = ..., to_version: _Optional[int] = ...) -> None: ...
+    term: int
+    def __init__(self, from_version: _Optional[int] = ..., to_version: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...

@@ -51,7 +51,7 @@ def test_the_parameters_are_complete_only_with_all_of_the_state() -> None:
         ([], [[1, 2]], "adam", "adam has ['mean', 'square']"),
         (ADAM, [[1, 2, 3]], "adam", "does not fit"),
         (ADAM, [[1, 2], [3, 4], [5, 6, 7]], "adam", "does not fit"),
-        (ADAM, [[1, 2], [3, np.nan]], "adam", "the optimizer's state of tensor 'w' holds nan at element 1"),
+        (ADAM, [[1, 2], [3, np.nan]], "adam", "in the optimizer's state, tensor 'w' holds nan at element 1"),
     ],
 )
 def test_a_state_that_does_not_fit_is_refused(

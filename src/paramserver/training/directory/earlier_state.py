@@ -47,10 +47,10 @@ def read_earlier_state(
         return EarlierState()
     has_state = job.optimizer.name != "sgd" or job.optimizer.momentum > 0
     if (run := start_run(job, access)) is None:
-        is_loss = has_state and not job.optimizer.uses_line_search
-        return EarlierState(_NOT_CARRIED.format("only a run directory has it") if is_loss else "")
+        loses_state = has_state and not job.optimizer.uses_line_search
+        return EarlierState(_NOT_CARRIED.format("only a run directory has it") if loses_state else "")
     earlier, _ = read_description(run)
-    reason = _why_other_method(job, earlier, name)
+    reason = _why_method_differs(job, earlier, name)
     # A model that learns example by example has its state in θ.
     if not reason and not has_state and not any(table.memory for table in tables.values()):
         reason = "sgd without momentum has none"
@@ -67,24 +67,24 @@ def read_earlier_state(
             reason = str(error) if needs_state else reason
     dense = without_tables(theta, tables)
     if needs_state and not reason:
-        reason = _why_other_arrays(_initial_state(job, access, parts[0]), parts[0], tables, dense, name)
+        reason = _why_state_is_missing(_initial_state(job, access, parts[0]), parts[0], tables, dense, name)
     note = _NOT_CARRIED.format(reason) if reason else _CARRIED.format(name)
     if not parts:
         return EarlierState(note)
     initial = {} if reason else _initial_state(job, access, parts[0])
-    completions = {
-        table: partial(_complete_rows, job, initial, version, [part.tables[table] for part in parts])
+    add_state = {
+        table: partial(_with_state, job, initial, version, [part.tables[table] for part in parts])
         for table in tables.keys() & parts[0].tables.keys()
     }
     if reason:
-        return EarlierState(note, tables=completions)
-    return EarlierState(note, _dense_state(job, initial, parts, dense), parts[0].earlier_updates + version, completions)
+        return EarlierState(note, tables=add_state)
+    return EarlierState(note, _dense_state(job, initial, parts, dense), parts[0].earlier_updates + version, add_state)
 
 
-def _why_other_method(job: Job, earlier: Job, name: str) -> str:
+def _why_method_differs(job: Job, earlier: Job, name: str) -> str:
     """Return why the state of an earlier job would mean something else in this one; empty if it means the same."""
     if job.optimizer.uses_line_search:
-        return "what lbfgs has learnt about the loss is true only of the earlier data"
+        return "the state of lbfgs applies only to the earlier data"
     if earlier.privacy is not None:
         return f"{name} was trained with privacy, so its state mostly reflects the noise"
     if job.task.use != earlier.task.use and (job.task.use in BUILT_IN or earlier.task.use in BUILT_IN):
@@ -98,7 +98,7 @@ def _why_other_method(job: Job, earlier: Job, name: str) -> str:
 
 def _method_of(job: Job) -> dict[str, str]:
     """Return the settings that decide which arrays the optimizer has, and in which units it gets its gradients."""
-    # A class of the user is in another file for each run.
+    # Ignore the file name, because a custom optimizer's file differs between runs.
     optimizer = job.optimizer.name.rpartition(":")[2]
     return {
         "optimizer": f"{optimizer} with momentum" if job.optimizer.momentum else optimizer,
@@ -120,7 +120,7 @@ def _initial_state(job: Job, access: Access, stored: Parameters) -> dict[str, fl
     return dict.fromkeys(names, 0.0)
 
 
-def _why_other_arrays(
+def _why_state_is_missing(
     initial: Mapping[str, float], stored: Parameters, tables: Mapping[str, Table], dense: Mapping[str, Array], name: str
 ) -> str:
     """Return why a snapshot lacks the state of some tensor or table; empty if it has all of it.
@@ -160,7 +160,7 @@ def _dense_state(
     return state
 
 
-def _complete_rows(
+def _with_state(
     job: Job, initial: Mapping[str, float], version: int, parts: Sequence[Contents], block: TableRows
 ) -> TableRows:
     """Return some rows of θ with their state and their ages; see `EarlierState.tables`.

@@ -22,7 +22,7 @@ from paramserver.wire.limits import MAX_COUNT
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.partitions import partition_layouts
 
-#: The version of the folder `state` in a start without snapshots.
+#: The version that is recorded for `state` if the earlier run has no snapshots.
 NO_SNAPSHOT = "none"
 
 

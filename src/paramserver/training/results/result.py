@@ -109,6 +109,8 @@ class Result:
     platforms: list[str] = field(default_factory=list)
     unrepeatable: str = ""
     changes: dict[str, Any] = field(default_factory=dict)
+    #: The working directory when the run began. `run` may be relative to it.
+    _base: Path = field(default_factory=Path.cwd)
 
     @property
     def loss(self) -> float | None:

@@ -389,7 +389,9 @@ class Arguments:
     def _set_start(self, start: Any) -> None:
         if isinstance(start, Result) and (run := _unchanged_run(start)) is not None:
             # Only the run directory has the optimizer's state.
-            self._set("task", "start", run.relative_to(self.base) if run.is_relative_to(self.base) else run)
+            name = run.relative_to(self.base) if run.is_relative_to(self.base) else run
+            # A leading ~ would be read as the home folder.
+            self._set("task", "start", run if str(name).startswith("~") else name)
             return
         model = start.model if isinstance(start, Result) else start
         if isinstance(model, TrainedModel):
@@ -418,9 +420,10 @@ def _unchanged_run(result: Result) -> Path | None:
     """Return the run directory of a result; None if it has none, or if their parameters are no longer the same."""
     if result.run is None or result.model is None:
         return None
+    run = (result._base / result.run).resolve()
     with suppress(RequestError):
-        if theta_sha256(read_theta(result.run)) == theta_sha256(result.model.theta):
-            return result.run.resolve()
+        if theta_sha256(read_theta(run)) == theta_sha256(result.model.theta):
+            return run
     return None
 
 
