@@ -10,10 +10,11 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ModelError, ProtocolError
 from paramserver.wire.job.schema import HELD_OUT, HeldOut, Job
 from paramserver.wire.statistics.message_size import check_statistics
+from paramserver.wire.tensors.layout import Array
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import GradientComputation
 from paramserver.worker.exchange.exchange import Exchange
-from paramserver.worker.exchange.initial import send_initial
+from paramserver.worker.exchange.initial import EarlierState, send_initial
 from paramserver.worker.exchange.servers import Servers
 from paramserver.worker.runner import Runner, Stopwatch
 from paramserver.worker.scoring import RowRequest, Split
@@ -62,10 +63,13 @@ class Reporter:
     async def _send_first_parameters(self, assignment: pb.Assignment) -> None:
         computation = self.computation
         shard = assignment.shard
-        arrays, is_divided, needs_all_rows = await self.runner.in_thread(
-            lambda: (computation.initial(shard), computation.divides_validation(), computation.needs_all_rows(shard))
-        )
-        earlier = await self.runner.in_thread(computation.earlier_state, arrays)
+
+        def compute() -> tuple[dict[str, Array], EarlierState, bool, bool]:
+            theta = computation.initial(shard)
+            state = computation.earlier_state(theta)
+            return theta, state, computation.divides_validation(), computation.needs_all_rows(shard)
+
+        arrays, earlier, is_divided, needs_all_rows = await self.runner.in_thread(compute)
         if earlier.note:
             await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(notes=[earlier.note])))
         job, tables = computation.job, computation.tables

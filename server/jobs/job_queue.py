@@ -240,6 +240,7 @@ class JobQueue:
             await manager.earlier_jobs.remove(job_id)
         initial_snapshot = replace(initial_snapshot, submitted_by=record.submitted_by)
         if controller is None:
+            _warn_of_lost_steps(self._job_list.get(job_id), initial_snapshot)
             await self._admit(record, initial_snapshot, uploaded_snapshots, caller)
         else:
             await manager.restart(initial_snapshot, uploaded_snapshots, record)
@@ -462,6 +463,13 @@ def _log_request(record: JobRecord, initial_snapshot: Snapshot, caller: Caller) 
         caller,
         model=record.model,
     )
+
+
+def _warn_of_lost_steps(record: JobRecord | None, initial_snapshot: Snapshot) -> None:
+    """Warn if an earlier job continues from before the step at which it failed. Its record has no version of θ."""
+    saved = max(0, initial_snapshot.finished_steps)
+    if record is not None and record.end is not None and record.end.status == "failed" and record.steps > saved:
+        log.warning("job %s has gone back from step %d to the saved step %d", record.job_id, record.steps, saved)
 
 
 def _log_start(record: JobRecord, initial_snapshot: Snapshot) -> None:

@@ -198,3 +198,17 @@ def test_a_failed_job_that_is_resumed_from_an_earlier_version_says_so(cluster: C
     with ps.Client(servers.addresses) as client:
         client.resume("job")
     assert rollbacks(cluster.logs()) == [(3, 0)]
+
+
+def test_a_failed_job_that_is_resumed_after_another_job_says_so(cluster: Cluster) -> None:
+    servers = Servers(cluster, 1, keep=True)
+    push(servers, 2, absent_s=3)
+    checkpoint(servers)
+    push(servers, 3, absent_s=3)
+    until(lambda: servers.coordinator.status().state == "failed", "the job to fail without workers")
+    with connect(servers.addresses, "other") as server:
+        for _ in server.steps():
+            server.push(ONE)
+    with ps.Client(servers.addresses) as client:
+        client.resume("job")
+    assert "has gone back from step 5 to the saved step 2" in cluster.logs()

@@ -28,6 +28,7 @@ from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.tensors.partitions import partition_of
+from paramserver.worker.exchange.initial import EarlierState
 from paramserver.worker.scoring import RowRequest, Split
 from tests.support.oracles.tree_order import tree_sum
 
@@ -211,6 +212,9 @@ class GradientComputation:
 
     def divides_validation(self) -> bool:
         return bool(options_of(self.job).get("divided"))
+
+    def earlier_state(self, _theta: dict[str, Any]) -> EarlierState:
+        return EarlierState()
 
     def needs_all_rows(self, _shard: int) -> bool:
         return False

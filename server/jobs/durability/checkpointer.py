@@ -328,8 +328,8 @@ class Checkpointer:
             if self._wal is not None:
                 self._wal.snapshot_failed(self.error)
             # Log each new reason only once, to avoid flooding the log. The status shows how long the failure has
-            # lasted.
-            if is_new_reason:
+            # lasted. If the inbox was closed, the reason for that is logged elsewhere.
+            if is_new_reason and error is not self._controller.inbox.closed_by:
                 log.error("%s%s", reason, self._describe_effect())
             if isinstance(error, JobError):
                 # Fail the job: no retry can succeed, and an unsaved job blocks the queue.
