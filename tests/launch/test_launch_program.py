@@ -99,7 +99,7 @@ def test_the_bits_are_those_of_numpy_after_a_worker_the_server_and_the_launcher_
     for rank in range(4):
         assert f"rank {rank} of 4 has {plain_loop(4).hex()}\n" in output
     assert "rank 2 was killed by signal 9; it is restarted" in output
-    assert "the steps are repeated from step 10" in output
+    assert "from version 20 to the saved version 10, so the next step is step 10" in output
     assert "continuing at step 10" in output
 
 

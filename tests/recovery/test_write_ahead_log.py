@@ -164,7 +164,8 @@ def test_a_real_full_disk_and_a_real_read_only_disk_are_handled(cluster: Cluster
     assert "training waits" in status.durability
     assert control.status().state == "train"
     control.process.terminate()
-    assert control.process.wait(DEADLINE_S) == 0
+    assert control.process.wait(DEADLINE_S) == 1
+    assert "are not saved: snapshot in" in (cluster.folder / "namespaced-server.log").read_text(encoding="utf-8")
     status_code, said = refused(cluster, f"mount -t tmpfs -o ro none {state}", state)
     assert status_code == 2
     assert "Read-only file system" in said
