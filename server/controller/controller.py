@@ -240,9 +240,8 @@ class Controller:
         if store is None:
             session.send(encode(delivery.work_message(grant, may_prefetch=False)))
             return
-        # In lockstep rounds, let the worker request the next θ from the other servers along with its push. Jobs with
-        # tables need a separate pull, which tells those servers to discard leftover rows.
-        may_prefetch = bool(self.remotes) and not store.is_volatile and store.tables is None
+        # In lockstep rounds, let the worker request the next θ from the other servers along with its push.
+        may_prefetch = bool(self.remotes) and not store.is_volatile
         delivery.send_parameters(session, store, delivery.work_message(grant, may_prefetch))
 
     def on_message(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:

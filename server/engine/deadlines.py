@@ -22,7 +22,6 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from paramserver.server.engine.leases import Leases, WorkerState
-from paramserver.server.engine.placement.ranks import PROGRAM_HEARTBEAT_INTERVAL_S
 from paramserver.wire.job.schema import ServerSection
 
 #: Length of a lease, in heartbeats. It survives one lost heartbeat and a late one, and ends before the third.
@@ -39,14 +38,18 @@ HEALTH_CHECK_INTERVAL_S = 1.0
 
 
 class Deadlines:
-    """The deadlines of a job, derived from the step times that are measured in its current phase."""
+    """The deadlines of a job, derived from the step times that are measured in its current phase.
 
-    def __init__(self, server: ServerSection, is_program: bool = False) -> None:
-        self._is_program = is_program
+    Args:
+        program_heartbeat_s: the interval of heartbeats if the job is a program's; otherwise None.
+    """
+
+    def __init__(self, server: ServerSection, program_heartbeat_s: float | None = None) -> None:
+        self._is_program = program_heartbeat_s is not None
         self._lease_s = server.lease_s
         self._stuck_s = server.stuck_s
         #: Heartbeat interval of a worker whose step time is not measured yet.
-        self.longest_heartbeat_s = PROGRAM_HEARTBEAT_INTERVAL_S if is_program else server.lease_s / HEARTBEATS_PER_LEASE
+        self.longest_heartbeat_s = program_heartbeat_s or server.lease_s / HEARTBEATS_PER_LEASE
         self.heartbeat_s = self.longest_heartbeat_s
         #: Step time of the slowest worker; NaN before the first step.
         self.step_s = math.nan
@@ -97,8 +100,9 @@ class Deadlines:
 
     def heartbeat_interval_s(self, worker: WorkerState) -> float:
         """Return the heartbeat interval for a worker's new assignments."""
-        # Use the longest interval if the worker may still be loading data, or is validating: both can be slow.
-        if not worker.step_s or worker.validates:
+        # Use the longest interval if the worker may still be loading data, or is validating: both can be slow. A
+        # program needs no shorter one, because its leases do not expire.
+        if not worker.step_s or worker.validates or self._is_program:
             return self.longest_heartbeat_s
         # Stretch the interval to cover this worker's last step, which `measure` may not have seen yet.
         return self.heartbeat_s if worker.step_s <= self.heartbeat_s else self._interval_s(worker.step_s)

@@ -40,6 +40,7 @@ from paramserver.snapshots.engine_state import EngineState
 from paramserver.v1.paramserver_pb2 import Wait
 from paramserver.wire.job.length import counts_updates, finished_steps, steps_per_epoch, total_epochs, total_steps
 from paramserver.wire.job.methods import Methods
+from paramserver.wire.job.program import heartbeat_interval_s
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Cause, Ending
 from paramserver.wire.job.timing import Seconds
@@ -95,7 +96,7 @@ class Engine:
         self.workers: dict[str, WorkerState] = self.leases.workers
         self.barrier = Barrier(self.clocks, self.shards)
         self.weighting = Weighting(job.train, self.clocks, self.shards)
-        self.deadlines = Deadlines(job.server, is_program=job.program is not None)
+        self.deadlines = Deadlines(job.server, None if job.program is None else heartbeat_interval_s(job))
         #: Heartbeat interval for a worker that has just joined.
         self.longest_heartbeat_s = self.deadlines.longest_heartbeat_s
         self.sites = Sites(job, self.leases)
@@ -245,7 +246,9 @@ class Engine:
     def _give_work(self, event: ev.Event, effects: list[Effect], now: float) -> None:
         """Lease out free shards, and answer the pulls that an event has unblocked."""
         previous_slowest = self.slowest_clock
-        self.slowest_clock = min(self.clocks)
+        # A push or a pull moves no clock back. With a thousand shards, a search is much faster than `min`.
+        if not isinstance(event, _AFFECTS_ONLY_SENDER) or previous_slowest not in self.clocks:
+            self.slowest_clock = min(self.clocks)
         # Skip trading on a join: workers often join in bursts, and shards would move again after each one.
         may_trade = self.policy.allows_sums and self.phase != "initialise" and not isinstance(event, ev.Joined)
         leases_changed = self._balance.redistribute(may_trade, effects, now)

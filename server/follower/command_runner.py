@@ -196,7 +196,6 @@ class CommandRunner:
             return
         if kind == "pull":
             pull = message.pull
-            session.rows.clear()
             self._fetch(session, pull.version, pull.number, pull.held if pull.HasField("held") else None)
         elif kind == "push":
             self._on_pushes(session, [(message.push, payload)])
@@ -211,6 +210,8 @@ class CommandRunner:
             self._send(pb.FollowResponse(initialised=pb.Initialised(layout_digest=self.store.layout_digest)))
 
     def _fetch(self, session: Session, version: int, number: int, held: int | None) -> None:
+        """Handle a worker's request for θ. Its earlier steps are pushed or given up, so drop their rows."""
+        session.rows.clear()
         if number >= session.number:
             session.number = number
             session.held = held

@@ -481,8 +481,9 @@ class JobManager(WorkerHost):
         self.sessions[session.name] = session
         self._bind(session)
         controller = self.controller
-        last_job_id = session.join.job_id
-        if last_job_id and (controller is None or controller.job_id != last_job_id):
+        last_job_id = session.join.job_id or session.join.program
+        is_current = controller is not None and controller.job_id == last_job_id
+        if last_job_id and not is_current and not (session.join.program and self.job_list.is_waiting(last_job_id)):
             why = "was restarted without its state" if controller is None else "has another job now"
             unknown = JobOutcome("failed", f"it is unknown how job {last_job_id} ended: the server {why}")
             end = self.job_list.end_of(last_job_id) or unknown
@@ -492,7 +493,7 @@ class JobManager(WorkerHost):
         if not controller.engine.ended:
             controller.welcome(session)
             self._timer.set()
-        elif controller.job_id in (last_job_id, session.join.program):
+        elif is_current:
             controller.announce_end(session)
 
     def _check_name(self, session: Session, old_session: Session) -> None:

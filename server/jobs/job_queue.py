@@ -17,6 +17,7 @@ from paramserver.server.jobs.earlier_jobs import EarlierJobs
 from paramserver.server.jobs.followers import Followers
 from paramserver.server.jobs.job_list import Caller, JobList, log_end, log_event, with_progress
 from paramserver.server.jobs.kinds import JobKinds
+from paramserver.server.jobs.programs.program_workers import ProgramWorkers
 from paramserver.server.jobs.quotas import Quotas
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.snapshots.snapshot import Snapshot
@@ -45,6 +46,7 @@ class JobStarter(Protocol):
     quotas: Quotas
     kinds: JobKinds
     persistence: Persistence
+    programs: ProgramWorkers
 
     def forget_job(self) -> None: ...
 
@@ -364,6 +366,7 @@ class JobQueue:
         if stopped_by is not None:
             log_event("job_stopped", record, "was stopped", stopped_by)
         log_end(record, end)
+        self._manager.programs.announce_end(record.job_id, end)
         self._manager.quotas.remove_old()
         self._manager.on_job_changed()
 

@@ -8,7 +8,7 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
 from paramserver.wire.job.states import to_enum
-from paramserver.wire.transport.framing import encode
+from paramserver.wire.transport.framing import encode, frame
 
 _REFUSAL_CODES = {code: getattr(pb.Refusal, f"CODE_{code.name}") for code in ev.Code}
 _KINDS = {kind: getattr(pb.Assignment, f"KIND_{kind.name}") for kind in ev.Kind}
@@ -103,5 +103,6 @@ def send_rows(session: Session, pull: pb.PullRows, payload: memoryview, store: S
         return ev.Misbehaved(session.name, pull.shard, pull.step, reason, error.fault)
     session.sent += rows.nbytes
     session.totals.bytes_sent += rows.nbytes
-    session.send(encode(pb.TrainResponse(rows=pb.Rows(number=pull.number)), rows))
+    # The message keeps the array until it is sent. That is safe, because it is a copy or a part of the best θ.
+    session.send(frame(pb.TrainResponse(rows=pb.Rows(number=pull.number)), rows))
     return ev.Heartbeat(session.name)

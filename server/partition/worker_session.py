@@ -27,8 +27,8 @@ from paramserver.wire.transport.shared_memory import MemoryOffer, MemorySocket, 
 #: Number of answers that may be queued for a worker, whatever their size.
 MAX_QUEUED_ANSWERS = 64
 
-#: Byte limit for a queue that is longer than `MAX_QUEUED_ANSWERS`. A worker that keeps reading stays far below it: an
-#: acknowledgement and a refusal for each of 65,536 shards take half of it.
+#: Byte limit for a queue that is longer than `MAX_QUEUED_ANSWERS`. A worker that keeps reading stays below it: an
+#: acknowledgement and a refusal for each of 65,536 shards take half of it, and `PullRows` has a limit of its own.
 MAX_BACKLOG_BYTES = 48 << 20
 
 #: Memory overhead of a queued answer.
@@ -163,7 +163,8 @@ class Session:
     presence: Presence | None = None
     #: Answers of one or more messages each. Sessions share the bytes of equal messages.
     _outbox: deque[Sequence[Message]] = field(default_factory=deque)
-    #: Bytes queued behind the first answer since `_outbox` was last empty.
+    #: The sizes of the last answers in `_outbox`, and their sum. `backlog` removes those that no longer wait.
+    _answer_sizes: deque[int] = field(default_factory=deque)
     _backlog: int = 0
     #: Added to `MAX_BACKLOG_BYTES` if the server passes on whole vectors.
     extra_backlog: int = 0
@@ -238,8 +239,10 @@ class Session:
 
     @property
     def backlog(self) -> int:
-        """An upper bound for the bytes that wait behind the next answer."""
-        return self._backlog if self._outbox else 0
+        """The bytes that wait behind the next answer."""
+        while self._answer_sizes and len(self._answer_sizes) >= len(self._outbox):
+            self._backlog -= self._answer_sizes.popleft()
+        return self._backlog
 
     @property
     def has_channel(self) -> bool:
@@ -260,14 +263,13 @@ class Session:
 
     def deliver(self, messages: Sequence[Message]) -> None:
         """Queue an answer that no longer waits for the disk."""
-        if not self._outbox:
-            self._backlog = 0
-        else:
-            self._backlog += sum(map(len, messages)) + _ANSWER_OVERHEAD_BYTES
-            if len(self._outbox) >= MAX_QUEUED_ANSWERS and self._backlog > MAX_BACKLOG_BYTES + self.extra_backlog:
-                self.give_up()
+        size = sum(map(len, messages)) + _ANSWER_OVERHEAD_BYTES
+        if self.backlog + size > MAX_BACKLOG_BYTES + self.extra_backlog and len(self._outbox) >= MAX_QUEUED_ANSWERS:
+            self.give_up()
         if not self.closed:
             self._outbox.append(messages)
+            self._answer_sizes.append(size)
+            self._backlog += size
             if self._channel is None:
                 self._wake_writer()
             else:

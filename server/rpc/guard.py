@@ -30,6 +30,7 @@ from paramserver.server.rpc.permissions import check_role
 from paramserver.server.rpc.time_slices import slice_of
 from paramserver.server.storage.key_list import KeyList
 from paramserver.system.linux.progress import Endpoint, connections, disconnect
+from paramserver.v1.pull_push_pb2 import PushRequest
 from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError, Unreachable, status_code
 from paramserver.wire.limits import LARGE_CALLS, MAX_OPEN_CALLS, MAX_OPEN_LARGE_CALLS
 from paramserver.wire.logs import warn_once
@@ -42,8 +43,12 @@ from paramserver.wire.versions import PROTOCOL, check_protocol
 
 log = logging.getLogger(__name__)
 
-#: Seconds between checks of the server's key files. They are also checked at the start of every call.
+#: Seconds between checks of the server's key files.
 _KEY_CHECK_INTERVAL_S = 0.5
+
+#: These calls come in every step. Like the messages on a stream, they rely on the last check of the key files. All
+#: other calls read the files again.
+_PER_STEP_CALLS = "/paramserver.pullpush.v1.ParameterService/Pull", "/paramserver.pullpush.v1.ParameterService/Push"
 
 #: Plain stubs and tools such as grpcurl may make these calls without naming a version of the protocol.
 _OPEN_TO_PLAIN_STUBS = (
@@ -138,9 +143,8 @@ class Guard(grpc.aio.ServerInterceptor):
             auth = context.auth_context()
             # The first certificate is the one whose private key the peer has.
             certificates = b"".join((*auth.get("x509_pem_cert", ()), *auth.get("x509_pem_cert_chain", ())))
-            self._read_server_keys()
             call = _Call(method, context.peer(), named_key_of(context), certificates)
-            self._check(call)
+            self._admit(call)
             _check_protocol(method, context)
             with self._count_open_call(call.holder, method):
                 self._calls[task] = call
@@ -163,9 +167,15 @@ class Guard(grpc.aio.ServerInterceptor):
             if (request := await next_message(aiter(request), meter_of(context))) is None:
                 raise RequestError("the call has no request")
             # Check again: an attacker could open a call with a stolen key and complete it just after key rotation.
-            self._read_server_keys()
-            self._check(call)
+            self._admit(call)
         return await _run_handler(handler, request, context)
+
+    def _admit(self, call: _Call) -> None:
+        keys = self._server_keys
+        # The handshake may know of a key that is newer than the last check.
+        if call.method not in _PER_STEP_CALLS or (keys and signing_key(call.certificates, keys) is None):
+            self._read_server_keys()
+        self._check(call)
 
     def _check(self, call: _Call) -> None:
         keys = self._server_keys
@@ -234,6 +244,9 @@ def _decode(kind: type[Message], data: bytes) -> Message:
     except (DecodeError, IndexError) as error:
         raise RequestError(f"a message of {len(data):,} bytes is not a valid {kind.__name__}: {error}") from None
     check_fields(message)
+    if kind is PushRequest:
+        # `ByteSize` would copy the gradient. The check below would not help, since a valid push may have any size.
+        return message
     # Copy a message that shrank a lot: protobuf would hold the memory of the removed fields for the whole call.
     return kind.FromString(message.SerializeToString()) if 2 * message.ByteSize() < len(data) else message
 

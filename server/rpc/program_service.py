@@ -35,8 +35,12 @@ class ProgramService(rpc.ProgramServiceServicer):
             key = identity_of(context)
             record = self._programs.record_of(request.job_id, key)
             state, reason, clocks = await run_to_completion(self._programs.progress(record.job_id, key))
-        rollback = self._programs.rollback_of(record.job_id)
-        return pb.PollProgramResponse(state=to_enum(pb.JobState, state), reason=reason, clock=clocks, rollback=rollback)
+        return pb.PollProgramResponse(
+            state=to_enum(pb.JobState, state),
+            reason=reason,
+            clocks={shard: clocks[shard] for shard in request.shards if shard < len(clocks)},
+            rollback=self._programs.rollback_of(record.job_id),
+        )
 
     async def StopProgram(self, request: pb.StopProgramRequest, context: Context) -> pb.StopProgramResponse:
         """Stop a job."""

@@ -14,7 +14,6 @@ import pytest
 
 import paramserver as ps
 from tests.support.command_line import run_cli
-from tests.support.processes.cluster import until
 from tests.support.workloads.counting import ONE, connect, count, in_thread, total
 
 
@@ -199,17 +198,6 @@ def test_a_push_that_misses_its_round_is_reported(address: str, caplog: pytest.L
         slow.push(ONE)
         assert slow.pull()["w"][0] == 1
     assert "rank 1: a push did not count" in caplog.text
-
-
-@pytest.mark.ci
-def test_a_worker_says_for_whom_it_waits(address: str, caplog: pytest.LogCaptureFixture) -> None:
-    first = in_thread(count, address, "waits", workers=2)
-    until(lambda: "rank 0: waiting for rank 1 (not connected)" in caplog.text, "the first line")
-    with connect(address, "waits", workers=2, rank=1) as server:
-        for _ in server.steps():
-            until(lambda: "rank 0: waiting for rank 1 (computing)" in caplog.text, "the second line")
-            server.push(ONE)
-    assert first.result()[1] == 5
 
 
 @pytest.mark.long

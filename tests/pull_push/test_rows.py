@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.wire.transport.framing import Message, decode_worker_message, whole
+from paramserver.worker.exchange.embedding_rows import DistinctKeys
+from paramserver.worker.exchange.stream import Stream
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.servers import Servers
 from tests.support.workloads.counting import connect, count
@@ -37,6 +42,61 @@ def test_a_reader_gets_the_rows_during_the_job_and_after_the_next(cluster: Clust
     assert whole["t.keys"].tolist() == [-2, 7]
     with connect(address, "from-rows", init=whole, tables=TABLES) as server:
         np.testing.assert_array_equal(server.pull(rows={"t": keys})["t"], expected)
+
+
+def test_a_push_sorts_only_keys_that_differ_from_those_of_the_pull(
+    address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sorted_keys = []
+    sort = DistinctKeys.of
+    monkeypatch.setattr(DistinctKeys, "of", lambda keys: sorted_keys.append(keys.tolist()) or sort(keys))
+    keys = np.array([5, 3, 5])
+    with connect(address, "sorts", init=None, tables={"t": ps.Table(1)}, steps=2) as server:
+        for step in server.steps():
+            server.pull(rows={"t": keys})["t"][:] = 99
+            # The program reuses its array.
+            keys[0] += step
+            server.push({"t": (keys, -np.ones((3, 1), np.float32))})
+    assert sorted_keys == [[5, 3, 5], [5, 3, 5], [6, 3, 5]]
+    assert ps.read(address, "sorts", rows={"t": [3, 5, 6]})["t"].tolist() == [[2], [3], [1]]
+
+
+def test_all_tables_are_requested_before_the_first_answer_is_read(
+    address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tables = {f"t{number}": ps.Table(4, 1.0) for number in range(200)}
+    actions = []
+    send_all, receive = Stream.send_all, Stream.receive
+
+    async def note_send(stream: Stream, messages: Sequence[Message]) -> None:
+        actions.extend(decode_worker_message(whole(each))[0].WhichOneof("kind") for each in messages)
+        await send_all(stream, messages)
+
+    async def note_receive(stream: Stream) -> object:
+        actions.append("receive")
+        return await receive(stream)
+
+    monkeypatch.setattr(Stream, "send_all", note_send)
+    monkeypatch.setattr(Stream, "receive", note_receive)
+    with connect(address, "tables", init=None, tables=tables, steps=1) as server:
+        for _ in server.steps():
+            rows = server.pull(rows=dict.fromkeys(tables, (9, 2)))
+            server.push({})
+    first = actions.index("pull_rows")
+    assert actions[first : first + 200] == ["pull_rows"] * 200
+    for name, values in ps.read(address, "tables", rows=dict.fromkeys(tables, (9, 2))).items():
+        np.testing.assert_array_equal(rows[name], values)
+
+
+@pytest.mark.ci
+def test_a_pull_may_be_larger_than_the_backlog_that_a_server_allows(address: str) -> None:
+    tables = {"wide": ps.Table(256, 1.0)} | {f"narrow{number}": ps.Table(16) for number in range(300)}
+    keys = dict.fromkeys(tables, np.arange(1000)) | {"wide": np.arange(100_000)}
+    with connect(address, "large", init=None, tables=tables, steps=1) as server:
+        for _ in server.steps():
+            wide = server.pull(rows=keys)["wide"]
+            server.push({})
+    np.testing.assert_array_equal(wide[::999], ps.read(address, "large", rows={"wide": keys["wide"][::999]})["wide"])
 
 
 def test_wrong_keys_and_rows_raise(address: str) -> None:

@@ -10,6 +10,7 @@ import ssl
 import threading
 from pathlib import Path
 
+import grpc
 import numpy as np
 import pytest
 
@@ -27,7 +28,9 @@ from paramserver.wire.security.keys import (
     new_key,
     own_key,
 )
-from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, signal_family
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, signal_family, until
+from tests.support.processes.servers import changed_server
+from tests.support.server.unary_job import UnaryJob
 from tests.support.workloads.marked_model import MARKED
 from tests.support.workloads.regression import data, job
 
@@ -123,6 +126,42 @@ def test_a_running_client_uses_the_new_key_of_its_user(cluster: Cluster, old_key
         control.process.wait()
         cluster.server(control.address)
         assert client.status().state == "idle"
+
+
+#: The server looks at its key files only when a call makes it do so, and notes each time.
+_NOTING_KEY_READS = (
+    "from paramserver.server.rpc import guard; guard._KEY_CHECK_INTERVAL_S = 1e6; read = guard.accepted_keys; "
+    "guard.accepted_keys = lambda: open('reads', 'ab', 0).write(b'x') and read()"
+)
+
+
+@pytest.mark.usefixtures("old_key_file")
+def test_pull_and_push_read_the_key_files_only_for_a_new_key(cluster: Cluster) -> None:
+    control = changed_server(cluster, _NOTING_KEY_READS)
+    job = UnaryJob(control, workers=1).create()
+    reads = (cluster.folder / "reads").read_text()
+    for _ in range(3):
+        assert job.push(0, job.pull(0), [1, 1]).counted
+    assert (cluster.folder / "reads").read_text() == reads
+    change_key()
+    job.control = Control(control.address, control.process)
+    cluster.controls.append(job.control)
+    assert job.pull(0).step == 3
+
+
+def test_a_deleted_key_cannot_pull_on_its_open_connection(cluster: Cluster, old_key_file: Path) -> None:
+    job = UnaryJob(cluster.server(), workers=1).create()
+    change_key()
+    old_key_file.unlink()
+
+    def is_refused() -> bool:
+        try:
+            job.pull(0)
+        except grpc.RpcError as error:
+            return "the server's key has changed" in error.details()
+        return False
+
+    until(is_refused, "the refusal")
 
 
 class PacketSniffer(threading.Thread):

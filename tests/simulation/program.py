@@ -91,7 +91,5 @@ class LedgerProgram:
         if computation.tables:
             arrays["rows"] = computation.keys(shard, number)["rows"], arrays["rows"]
         gradient = arrays if computation.shape.has_data(shard, number) else None
-        copied, wanted = write_gradient(
-            gradient, computed.samples, computed.loss, step.buffer.views, computation.tables, step.buffer.flat.dtype
-        )
+        copied, wanted = write_gradient(gradient, computed.samples, computed.loss, step.buffer, computation.tables, {})
         return Push(copied, wanted, step.version, loop.time() - began)

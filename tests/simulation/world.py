@@ -15,7 +15,7 @@ import numpy as np
 
 from paramserver.client.connection.status import Status
 from paramserver.models.loading.access import Access
-from paramserver.pull_push.session_thread import RANK_IN_USE_TIMEOUT_S
+from paramserver.pull_push.session_thread import RANK_IN_USE_HEARTBEATS
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.engine.health import failures
@@ -446,7 +446,8 @@ class World:
 
         async def main() -> None:
             try:
-                await work(lambda: self._addresses, session, 1e9, RANK_IN_USE_TIMEOUT_S if is_program else None)
+                # With so few workers, the interval of heartbeats is one second.
+                await work(lambda: self._addresses, session, 1e9, RANK_IN_USE_HEARTBEATS if is_program else None)
             except ParamserverError as error:
                 self.tell(f"worker {number} gives up: {error}")
                 is_rank_taken = self._has_ranks and isinstance(error, Busy)
@@ -489,12 +490,13 @@ class World:
 
     async def _poll(self, process: Process, job_id: str) -> None:
         """Ask whether a program may leave its loop. If it may, the result must be durable."""
-        request = pb.PollProgramRequest(job_id=job_id)
+        request = pb.PollProgramRequest(job_id=job_id, shards=range(self.oracles[job_id].job.data.shards))
         try:
             async for reply in self.network.call(process, self._first.name, "PollProgram", request):
-                if reply.state in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED) and reply.clock:
+                if reply.state in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED) and reply.clocks:
                     self.tell(f"{process.name}: the result of {job_id} is saved")
-                    self.oracles[job_id].program_ended(enum_name(pb.JobState, reply.state), tuple(reply.clock))
+                    clocks = tuple(reply.clocks[shard] for shard in request.shards)
+                    self.oracles[job_id].program_ended(enum_name(pb.JobState, reply.state), clocks)
                     self._cut_pending_power()
         except grpc.aio.AioRpcError as error:
             self.tell(f"{process.name}: poll: {error.code().name}: {error.details()}")

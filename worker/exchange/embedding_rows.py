@@ -13,53 +13,80 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.tensors.embeddings import Keys, Table, is_ascending
+from paramserver.wire.tensors.embeddings import Keys, Table, is_ascending, put_rows
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.partitions import partition_of
+from paramserver.worker.exchange.chunks import block_slices
 from paramserver.worker.exchange.server import Server
 from paramserver.worker.exchange.servers import Servers, gather_all
 
-#: The keys that one server holds, by table: indices, or a slice of all of them, which copies nothing.
-Share = dict[str, Array | slice]
+#: The indices of the keys that one server holds, by table; None if it holds all.
+Share = dict[str, Array] | None
+
+#: The number of values that are added at once, so that their copies in float64 stay in the cache.
+_BLOCK_VALUES = 1 << 14
 
 
 @dataclass(frozen=True, slots=True)
 class DistinctKeys:
-    """The keys that a model has returned for a table, sorted and without duplicates."""
+    """The keys that a model or a program has given for a table, sorted and without duplicates."""
 
-    #: Shape of the array that the model has returned.
-    shape: tuple[int, ...]
+    #: The keys as they were given, in any shape.
+    given: Keys
     keys: Keys
-    #: Index in `keys` of each key that the model has returned; None if the model's keys already equal `keys`.
+    #: Index in `keys` of each key in `given`; None if `given` already equals `keys`.
     inverse: NDArray[Any] | None
 
     @classmethod
-    def of(cls, model_keys: Keys) -> DistinctKeys:
+    def of(cls, given: Keys) -> DistinctKeys:
         """Sort and deduplicate an array of keys of any shape."""
-        if model_keys.ndim == 1 and is_ascending(model_keys):
-            return cls(model_keys.shape, model_keys, None)
-        keys, inverse = np.unique(model_keys.ravel(), return_inverse=True)
-        return cls(model_keys.shape, keys, inverse.ravel())
+        if given.ndim == 1 and is_ascending(given):
+            return cls(given, given, None)
+        keys, inverse = np.unique(given.ravel(), return_inverse=True)
+        return cls(given, keys, inverse.ravel())
 
     def spread(self, rows: Array) -> Array:
-        """Expand the rows of `keys`, (n, dim), to a read-only array (*shape, dim) in the order of the model's keys."""
-        spread = rows if self.inverse is None else rows[self.inverse]
-        spread = spread.reshape(*self.shape, rows.shape[1])
-        spread.flags.writeable = False
-        return spread
+        """Expand the rows of `keys`, (n, dim), to those of `given`, (*given.shape, dim). This may return `rows`."""
+        if self.inverse is None:
+            return rows
+        return rows.take(self.inverse, axis=0).reshape(*self.given.shape, rows.shape[1])
 
     def gather(self, gradient: Array, scale: float) -> Array:
         """Return `scale` times the gradient of each of `keys`, shape (n, dim); `gradient` has the shape of `spread`.
 
         The gradients of a repeated key are added in their order, in float64.
         """
-        dim = gradient.shape[-1]
         if self.inverse is None:
             return np.multiply(gradient, scale, order="C")
-        flat_indices = self.inverse[:, None] * dim + np.arange(dim)
-        weights = gradient.reshape(-1).astype(np.float64)
-        total = np.bincount(flat_indices.ravel(), weights, self.keys.size * dim)
-        return (total * scale).astype(gradient.dtype).reshape(self.keys.size, dim)
+        # `take` would copy the whole array in every call unless it is contiguous and aligned.
+        rows = np.require(gradient, requirements=["C", "A"]).reshape(-1, gradient.shape[-1])
+        # Most keys occur once, and their gradients only have to be moved.
+        occurrences = np.empty(self.keys.size, np.intp)
+        occurrences[self.inverse] = np.arange(self.inverse.size)
+        sums = rows.take(occurrences, axis=0)
+        if scale != 1:
+            np.multiply(sums, scale, out=sums, dtype=np.float64)
+        if self.keys.size < self.inverse.size:
+            is_repeated = np.bincount(self.inverse) > 1
+            totals = _add_repeated(rows, self.inverse, is_repeated)
+            totals *= scale
+            sums[is_repeated] = totals
+        return sums
+
+
+def _add_repeated(rows: Array, inverse: NDArray[Any], is_repeated: NDArray[np.bool_]) -> Array:
+    """Return the sum of the rows of each repeated key, in float64. Row i belongs to the key with index `inverse[i]`."""
+    dim = rows.shape[1]
+    totals = np.zeros(np.count_nonzero(is_repeated) * dim)
+    sources = np.flatnonzero(is_repeated[inverse])
+    # For each of these rows, the offset of its key's sum in `totals`.
+    offsets = dim * (np.cumsum(is_repeated) - 1)[inverse[sources]]
+    columns = np.arange(dim)
+    for block in block_slices(sources.size, max(1, _BLOCK_VALUES // dim)):
+        values = rows.take(sources[block], axis=0).astype(np.float64, copy=False)
+        # `add.at` is fast only for flat arrays of one dtype.
+        np.add.at(totals, (offsets[block, None] + columns).ravel(), values.ravel())
+    return totals.reshape(-1, dim)
 
 
 async def pull_rows(
@@ -72,8 +99,9 @@ async def pull_rows(
         return parts[0]
     rows = {name: np.empty((keys[name].size, part.shape[1]), part.dtype) for name, part in parts[0].items()}
     for part, (_, share) in zip(parts, shares, strict=True):
+        assert share is not None
         for name, whole in rows.items():
-            whole[share[name]] = part[name]
+            put_rows(whole, share[name], part[name])
     return rows
 
 
@@ -89,7 +117,7 @@ async def push_rows(
 
 def _split_by_server(servers: Servers, keys: Mapping[str, Keys]) -> list[tuple[Server, Share]]:
     if len(servers) == 1:
-        return [(servers.first, dict.fromkeys(keys, slice(None)))]
+        return [(servers.first, None)]
     owners = {name: partition_of(each, len(servers)) for name, each in keys.items()}
     return [
         (server, {name: np.flatnonzero(each == number) for name, each in owners.items()})
@@ -97,5 +125,5 @@ def _split_by_server(servers: Servers, keys: Mapping[str, Keys]) -> list[tuple[S
     ]
 
 
-def _select(arrays: Mapping[str, Array], share: Share) -> dict[str, Array]:
-    return {name: values[share[name]] for name, values in arrays.items()}
+def _select(arrays: Mapping[str, Array], share: Share) -> Mapping[str, Array]:
+    return arrays if share is None else {name: values.take(share[name], axis=0) for name, values in arrays.items()}

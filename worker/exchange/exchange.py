@@ -164,7 +164,8 @@ class Exchange:
         rows = await pull_rows(
             self.servers, assignment, self.tables, {name: table.keys for name, table in distinct_keys.items()}
         )
-        return self.theta | {name: distinct_keys[name].spread(values) for name, values in rows.items()}, distinct_keys
+        spread = {name: _read_only(distinct_keys[name].spread(values)) for name, values in rows.items()}
+        return self.theta | spread, distinct_keys
 
     @property
     def receives_large_messages(self) -> bool:
@@ -207,7 +208,7 @@ class Exchange:
         sums = gradient.arrays
         if not gradient.is_gathered:
             sums = {name: table.gather(gradient.arrays[name], gradient.scale) for name, table in distinct_keys.items()}
-        check_finite(sums, where)
+            check_finite(sums, where)
         return await push_rows(
             self.servers, assignment, {name: table.keys for name, table in distinct_keys.items()}, sums
         )

@@ -23,8 +23,8 @@ from paramserver.worker.exchange.stream import Stream
 
 log = logging.getLogger(__name__)
 
-#: Maximum number of row pulls in flight. It is well below the number of responses that the server queues.
-MAX_PENDING_ROW_PULLS = 16
+#: A pull waits for rows once it has asked for more bytes than this. A server allows a much larger backlog.
+MAX_PENDING_ROW_BYTES = 32 << 20
 
 #: Seconds to wait after each failed attempt to send a buffer. A memory socket queues only a few hundred buffers.
 _OFFER_RETRY_DELAYS_S = 0.01, 0.1, 0.4, 1.5, 8.0
@@ -270,18 +270,31 @@ class Server:
         dtype = self._part.dtype
         rows = {name: np.empty((keys[name].size, table.dim), dtype) for name, table in tables.items()}
         pending_pulls: deque[tuple[int, Array]] = deque()
+        pending_bytes = 0
+        unsent: list[Message] = []
         request = _row_request(assignment)
         for position, (name, table) in enumerate(tables.items()):
             for block in block_slices(keys[name].size, self.welcome.chunk_bytes // max(8, table.dim * dtype.itemsize)):
-                if len(pending_pulls) == MAX_PENDING_ROW_PULLS:
-                    await self._receive_rows(assignment, *pending_pulls.popleft())
                 self._row_pulls += 1
                 message = pb.TrainRequest(pull_rows=request(table=position, number=self._row_pulls))
-                await self.stream.send(message, keys[name][block])
+                unsent.append(frame(message, keys[name][block]))
                 pending_pulls.append((self._row_pulls, rows[name][block]))
+                pending_bytes += rows[name][block].nbytes
+                while pending_bytes > MAX_PENDING_ROW_BYTES:
+                    await self._send_and_clear(unsent)
+                    number, out = pending_pulls.popleft()
+                    await self._receive_rows(assignment, number, out)
+                    pending_bytes -= out.nbytes
+        await self._send_and_clear(unsent)
         for number, out in pending_pulls:
             await self._receive_rows(assignment, number, out)
         return rows
+
+    async def _send_and_clear(self, messages: list[Message]) -> None:
+        """Send messages together, which takes fewer system calls than one at a time."""
+        if messages:
+            await self.stream.send_all(tuple(messages))
+            messages.clear()
 
     async def pull_best(self, assignment: pb.Assignment, out: Array) -> None:
         """Write this server's range of the best θ to `out`; see `Assignment.best`. Raises as `pull_rows`."""
@@ -319,12 +332,19 @@ class Server:
     async def push_rows(self, assignment: pb.Assignment, keys: Mapping[str, Keys], sums: Mapping[str, Array]) -> int:
         """Send the gradients of rows for the next `push`, and return their number; `keys` is in layout order."""
         header = partial(pb.PushRows, shard=assignment.shard, term=assignment.term, step=assignment.step)
+        unsent: list[Message] = []
+        unsent_bytes = 0
         for position, name in enumerate(keys):
             row_bytes = 8 + sums[name].shape[1] * sums[name].itemsize
             for block in block_slices(keys[name].size, self.welcome.chunk_bytes // row_bytes):
                 message = header(table=position, count=block.stop - block.start, offset=block.start)
                 payload = keys[name][block].view(np.uint8), sums[name][block].reshape(-1).view(np.uint8)
-                await self.stream.send(pb.TrainRequest(push_rows=message), np.concatenate(payload))
+                unsent.append(frame(pb.TrainRequest(push_rows=message), np.concatenate(payload)))
+                unsent_bytes += len(unsent[-1])
+                if unsent_bytes >= self.welcome.chunk_bytes // 2:
+                    await self._send_and_clear(unsent)
+                    unsent_bytes = 0
+        await self._send_and_clear(unsent)
         return sum(each.size for each in keys.values())
 
     async def _on_unrequested(self, message: pb.TrainResponse, _payload: memoryview) -> None:

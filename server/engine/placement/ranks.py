@@ -12,12 +12,6 @@ from paramserver.v1.paramserver_pb2 import Wait
 from paramserver.wire.job.program import ranks_may_leave
 from paramserver.wire.job.schema import Job
 
-#: Workers send a heartbeat at least this often. Silence ends no lease, but shows that a worker may be gone.
-PROGRAM_HEARTBEAT_INTERVAL_S = 1.0
-
-#: A worker counts as silent after this many seconds without a message.
-SILENCE_THRESHOLD_S = 1.5
-
 _MAX_NAMES_LISTED = 8
 
 

@@ -9,9 +9,11 @@ from typing import Protocol
 
 from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.placement.ranks import SILENCE_THRESHOLD_S, is_blocked
+from paramserver.server.engine.placement.ranks import is_blocked
 from paramserver.server.jobs.job_list import JobList
+from paramserver.server.partition.delivery import send_end
 from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.job_records import JobOutcome
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, Unreachable
 
@@ -23,6 +25,9 @@ ABANDON_TIMEOUT_S = 60.0
 
 #: After the end of a job, its workers have this many seconds to read the result before the next job may start.
 RESULT_READ_GRACE_S = 10.0
+
+#: A worker counts as silent after this many intervals of its heartbeats without a message.
+SILENT_HEARTBEATS = 1.5
 
 _POLL_INTERVAL_S = 0.01
 
@@ -80,6 +85,11 @@ class ProgramWorkers:
         """Return the sessions of a job's workers."""
         return [each for each in self._manager.sessions.values() if each.join.program == job_id]
 
+    def announce_end(self, job_id: str, end: JobOutcome) -> None:
+        """Tell the workers of a job that it has ended while it was waiting for its turn."""
+        for session in self.sessions_of(job_id):
+            send_end(session, job_id, end.status, end.reason)
+
     def has_streams(self, job_id: str) -> bool:
         """Return whether a worker of a job is connected."""
         return any(not session.is_unary for session in self.sessions_of(job_id))
@@ -116,7 +126,7 @@ class ProgramWorkers:
     def _is_silent(self, session: Session) -> bool:
         controller = self._manager.controller
         worker = None if controller is None else controller.engine.workers.get(session.name)
-        return worker is not None and time.monotonic() > worker.last_seen + SILENCE_THRESHOLD_S
+        return worker is not None and time.monotonic() > worker.last_seen + SILENT_HEARTBEATS * worker.heartbeat_s
 
     def abandon_timeout_s(self, controller: RunningJob) -> float:
         """Return how long a job may have no worker while another job is waiting."""

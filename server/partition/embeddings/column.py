@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.system.memory import anonymous, grow_mapping, prefer_huge_pages
+from paramserver.wire.tensors.embeddings import put_rows
 from paramserver.wire.tensors.layout import Array
 
 #: From this size on, huge pages pay off: random reads miss the address cache (TLB) less often.
@@ -38,16 +39,14 @@ class GrowingColumn:
         self._row_bytes = dtype.itemsize * math.prod(shape)
         self._memory = anonymous(max(mmap.PAGESIZE, self._row_bytes))
         self.values: Array = np.empty(0, dtype)
-        #: A view of `values` in which each row is one opaque cell.
-        self._cells = self.values
         self._map()
 
     def reserve(self, rows: int) -> None:
         """Make room for at least this many rows, plus 50% headroom."""
         if rows <= len(self.values):
             return
-        # Drop the views first: the memory cannot be resized while they refer to it.
-        self.values = self._cells = np.empty(0, self._dtype)
+        # Drop the view first: the memory cannot be resized while it refers to it.
+        self.values = np.empty(0, self._dtype)
         capacity = math.ceil(rows * 1.5)
         pages = math.ceil(capacity * self._row_bytes / mmap.PAGESIZE)
         self._memory = grow_mapping(self._memory, pages * mmap.PAGESIZE)
@@ -60,9 +59,8 @@ class GrowingColumn:
         return self.values.take(indices, axis=0, mode="clip")
 
     def put(self, indices: Array, rows: Array) -> None:
-        """Write contiguous rows to these indices."""
-        # numpy copies a row as one opaque cell almost twice as fast as value by value.
-        self._cells[indices] = rows.reshape(rows.shape[0], -1).view(self._cells.dtype)[:, 0]
+        """Write rows to these indices."""
+        put_rows(self.values, indices, rows)
 
     def keep(self, indices: Array) -> None:
         """Move the rows at these ascending indices to the front, in their order, a block at a time."""
@@ -76,4 +74,3 @@ class GrowingColumn:
         rows = len(self._memory) // self._row_bytes
         flat = np.frombuffer(self._memory, self._dtype, rows * math.prod(self._shape))
         self.values = flat.reshape(rows, *self._shape)
-        self._cells = flat.reshape(rows, -1).view(np.dtype((np.void, self._row_bytes)))[:, 0]

@@ -17,7 +17,7 @@ from paramserver.server.partition.optimizers import Optimizer, StepInfo
 from paramserver.snapshots.parameters import Contents
 from paramserver.system.mapped_files import row_blocks
 from paramserver.wire.progress import reading
-from paramserver.wire.tensors.embeddings import Keys, Table, initial_rows
+from paramserver.wire.tensors.embeddings import Keys, Table, initial_rows, put_rows
 from paramserver.wire.tensors.layout import Array, is_finite
 
 #: Values in a block of rows that is updated at once, so that gradient, θ and state stay in cache.
@@ -110,10 +110,12 @@ class EmbeddingTable:
     def read(self, keys: Keys) -> Array:
         """Return the current rows of these keys, shape (n, dim)."""
         indices = self._index.find(self._keys.values, keys)
-        rows = self._rows.gather(indices)
         absent = np.flatnonzero(indices < 0)
+        if absent.size == keys.size:
+            return self._initial_rows(keys)
+        rows = self._rows.gather(indices)
         if absent.size:
-            rows[absent] = self._initial_rows(keys[absent])
+            put_rows(rows, absent, self._initial_rows(keys[absent]))
         return rows
 
     def insert(self, keys: Keys, rows: Array, versions: Array | None = None) -> None:
@@ -125,7 +127,7 @@ class EmbeddingTable:
         indices = self._find_or_add_rows(keys)
         parts = np.split(rows, rows.shape[1] // self.table.dim, axis=1)
         for column, values in zip([self._rows, *self._state], parts, strict=False):
-            column.put(indices, np.ascontiguousarray(values))
+            column.put(indices, values)
         if self._touched is not None:
             self._touched.values[indices] = 0 if versions is None else np.minimum(versions, 0)
             self._evict(0)

@@ -17,7 +17,16 @@ from paramserver.snapshots.parameters import Contents
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
 from paramserver.wire.job.schema import Job
-from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, check_job, look_up_rows, read_keys, read_rows
+from paramserver.wire.tensors.embeddings import (
+    Keys,
+    Table,
+    TableRows,
+    check_job,
+    look_up_rows,
+    put_rows,
+    read_keys,
+    read_rows,
+)
 from paramserver.wire.tensors.layout import Array, is_finite
 from paramserver.wire.tensors.partitions import Place, partition_of
 
@@ -254,14 +263,22 @@ def sum_by_key(parts: Sequence[tuple[Keys, Array]], dim: int, dtype: np.dtype[np
     """
     if len(parts) == 1:
         keys, values = parts[0]
-        # Turns −0 into 0 like the sum below, so that the bits do not depend on the number of parts.
+        # Adding 0 turns −0 into 0, here and below, so that the bits do not depend on the number of parts.
         return keys, values + dtype.type(0)
-    # A stable sort detects the sorted runs and merges them, many times as fast as `np.unique`.
-    keys = np.sort(np.concatenate([np.empty(0, np.int64), *(keys for keys, _ in parts)]), kind="stable")
-    is_first = np.ones(keys.size, bool)
-    np.not_equal(keys[1:], keys[:-1], out=is_first[1:])
-    keys = keys[is_first]
-    total = np.zeros((keys.size, dim), dtype)
-    for part_keys, values in parts:
-        total[np.searchsorted(keys, part_keys)] += values
+    all_keys = np.concatenate([np.empty(0, np.int64), *(keys for keys, _ in parts)])
+    # `return_index` makes the sort stable. It then detects the sorted runs, and only merges them.
+    keys, firsts, places = np.unique(all_keys, return_index=True, return_inverse=True)
+    is_repeat = np.ones(all_keys.size, bool)
+    is_repeat[firsts] = False
+    total = np.empty((keys.size, dim), dtype)
+    start = 0
+    for _, values in parts:
+        part = slice(start, start + len(values))
+        start = part.stop
+        # Add only the rows that an earlier part has too. The others are just moved.
+        repeats = np.flatnonzero(is_repeat[part])
+        sums = total.take(places[part][repeats], axis=0) + values.take(repeats, axis=0)
+        put_rows(total, places[part], values)
+        put_rows(total, places[part][repeats], sums)
+    total += dtype.type(0)
     return keys, total

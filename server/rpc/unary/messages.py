@@ -72,7 +72,8 @@ def to_vector(field: str, tensors: Mapping[str, api.Tensor], layout: Layout, sca
     with np.errstate(over="ignore", invalid="ignore"):
         for name, view in views.items():
             view[...] = _values(f"{field} {name!r}", tensors[name], view).reshape(view.shape)
-        flat *= scale
+        if scale != 1:
+            flat *= scale
     if not is_finite(flat):
         raise RequestError(f"{field}: {layout.describe_not_finite(0, flat)}")
     return flat
@@ -82,14 +83,16 @@ def _values(label: str, tensor: api.Tensor, like: Array) -> Array:
     shape = list(like.shape)
     if list(tensor.shape) != shape:
         raise RequestError(f"{label} has the shape {list(tensor.shape)}, but θ has {shape}")
-    if tensor.data and tensor.values:
+    # Read the field once, because protobuf copies the bytes each time.
+    data = tensor.data
+    if data and tensor.values:
         raise RequestError(f"{label} has both values and data: set one of them")
-    if tensor.data:
-        if len(tensor.data) != like.nbytes:
+    if data:
+        if len(data) != like.nbytes:
             raise RequestError(
-                f"{label} has {len(tensor.data)} bytes, but the shape {shape} needs {like.nbytes} in {like.dtype.name}"
+                f"{label} has {len(data)} bytes, but the shape {shape} needs {like.nbytes} in {like.dtype.name}"
             )
-        return np.frombuffer(tensor.data, like.dtype)
+        return np.frombuffer(data, like.dtype)
     if len(tensor.values) != like.size:
         raise RequestError(f"{label} has {len(tensor.values)} values, but its shape {shape} needs {like.size}")
     return np.fromiter(tensor.values, np.float64, like.size)

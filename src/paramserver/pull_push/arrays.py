@@ -26,6 +26,7 @@ from paramserver.wire.tensors.embeddings import (
     versions_name,
 )
 from paramserver.wire.tensors.layout import Array, is_finite
+from paramserver.worker.exchange.buffers import Buffer
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
 from paramserver.worker.exchange.gradient import Gradient
 
@@ -184,6 +185,12 @@ def _as_unsigned(table: str, keys: Any) -> Array | None:
     return np.array([int(key) % 2**64 for key in objects.flat], np.uint64).reshape(objects.shape)
 
 
+def _distinct_keys(table: str, keys: Any, earlier: DistinctKeys | None) -> DistinctKeys:
+    """Check keys, and sort them unless they are the `earlier` ones."""
+    given = checked_keys(table, keys)
+    return earlier if earlier is not None and np.array_equal(earlier.given, given) else DistinctKeys.of(given)
+
+
 def parse_row_keys(rows: Any) -> dict[str, DistinctKeys]:
     """Return the distinct keys of each table in the argument `rows`.
 
@@ -202,8 +209,8 @@ def select_rows(wanted: Mapping[str, DistinctKeys]) -> pb.Selection:
 
 
 def spread_rows(wanted: Mapping[str, DistinctKeys], rows: Mapping[str, Array]) -> dict[str, Array]:
-    """Turn the rows of the distinct keys, shape (n, dim), into new arrays of the shape `(*keys.shape, dim)`."""
-    return {name: keys.spread(rows[name]).copy() for name, keys in wanted.items()}
+    """Turn the rows of the distinct keys, shape (n, dim), into writable arrays of the shape `(*keys.shape, dim)`."""
+    return {name: np.require(keys.spread(rows[name]), requirements=["W"]) for name, keys in wanted.items()}
 
 
 def check_mapping(label: str, value: Any, example: str) -> None:
@@ -221,9 +228,16 @@ def check_names(label: str, names: Collection[str], known: Collection[str]) -> N
 
 
 def write_gradient(
-    gradient: Any, samples: Any, loss: Any, out: Mapping[str, Array], tables: Mapping[str, Table], dtype: np.dtype[Any]
+    gradient: Any,
+    samples: Any,
+    loss: Any,
+    buffer: Buffer,
+    tables: Mapping[str, Table],
+    pulled_keys: Mapping[str, DistinctKeys],
 ) -> tuple[Gradient, dict[str, DistinctKeys]]:
-    """Check the arguments of `push`, and copy them. The dense tensors go to `out`, multiplied by `samples`.
+    """Check the arguments of `push`, and copy them. The dense tensors go to `buffer`, multiplied by `samples`.
+
+    Keys that equal their table's `pulled_keys` are not sorted again.
 
     Returns:
         The gradient, and the keys of its rows for every table.
@@ -231,6 +245,8 @@ def write_gradient(
     Raises:
         ModelError: if a name, a shape or a type is wrong, or a value is not finite.
     """
+    out = buffer.views
+    dtype = buffer.flat.dtype
     if gradient is None:
         gradient = {name: np.zeros_like(view) for name, view in out.items()}
         samples = 0
@@ -255,8 +271,8 @@ def write_gradient(
             pair = gradient.get(name, (NO_KEYS, np.empty((0, table.dim), dtype)))
             if not isinstance(pair, tuple | list) or len(pair) != 2:
                 raise ModelError(f"{name!r} is a table, so its gradient must be a pair (keys, gradients)")
-            keys = DistinctKeys.of(checked_keys(name, pair[0]))
-            values = _checked_gradient(name, pair[1], (*keys.shape, table.dim), dtype)
+            keys = _distinct_keys(name, pair[0], pulled_keys.get(name))
+            values = _checked_gradient(name, pair[1], (*keys.given.shape, table.dim), dtype)
             rows[name] = keys.gather(values, samples)
             wanted[name] = keys
             _check_finite(name, values, rows[name])

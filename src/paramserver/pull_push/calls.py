@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: The same reason for waiting is logged again after this many seconds.
+#: The same reason for waiting is logged again after this many seconds at the latest.
 REMINDER_INTERVAL_S = 60.0
 
 #: The pause before a call is repeated.
@@ -57,7 +57,8 @@ class Calls:
         self._stub: Any = ProgramServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._control: Any = ControlServiceStub(self._channel)  # type: ignore[no-untyped-call]
 
-    def _reconnect(self) -> None:
+    def reconnect(self) -> None:
+        """Replace the channel, so that the server's host name and the user's key are looked up again."""
         self.close()
         self._connect()
 
@@ -70,12 +71,12 @@ class Calls:
             before = self.addresses
             self.addresses = addresses_of(self.server)
             if before != self.addresses:
-                self._reconnect()
+                self.reconnect()
         return self.addresses[0]
 
     def _call(self, attempt: Callable[[], T]) -> T:
         # These calls have no deadline, because the server may be writing a large snapshot. Pings notice a dead server.
-        return RetryPolicy(self._locate, self.timeout_s, reconnect=self._reconnect).call(lambda _left_s: attempt())
+        return RetryPolicy(self._locate, self.timeout_s, reconnect=self.reconnect).call(lambda _left_s: attempt())
 
     def retry(self, attempt: Callable[[], T], temporary: type[Exception]) -> T:
         """Retry `attempt` for up to `timeout_s` seconds while it raises a `temporary` error, and log why."""
@@ -86,10 +87,10 @@ class Calls:
             except temporary as error:
                 if time.monotonic() >= began + self.timeout_s:
                     raise
-                self.log_wait(f"waiting: {error}", began)
+                self._log_wait(f"waiting: {error}", began)
             time.sleep(RETRY_DELAY_S)
 
-    def log_wait(self, message: str, began: float) -> None:
+    def _log_wait(self, message: str, began: float) -> None:
         """Log why the program has waited since `began`, unless the wait is short or the reason is not new."""
         now = time.monotonic()
         if now >= began + OUTAGE_LOG_DELAY_S and now >= self._logged_at.get(message, -math.inf) + REMINDER_INTERVAL_S:
@@ -104,23 +105,24 @@ class Calls:
         response = self.retry(lambda: self._call(lambda: self._stub.OpenProgram(request)), NotReady)
         return response.job_id, Job.from_json(response.job_json)
 
-    def poll(self, job_id: str) -> pb.PollProgramResponse | None:
-        """Return the state of a job; None if the server does not answer. This call is not retried."""
+    def poll(self, job_id: str, shards: Iterable[int] = ()) -> pb.PollProgramResponse | None:
+        """Return the state of a job and the clocks of some shards; None if the server does not answer this one call."""
+        request = pb.PollProgramRequest(job_id=job_id, shards=shards)
         try:
-            response: pb.PollProgramResponse = self._stub.PollProgram(pb.PollProgramRequest(job_id=job_id))
+            response: pb.PollProgramResponse = self._stub.PollProgram(request)
         except grpc.RpcError as failure:
             error = from_rpc_error(failure, self._locate())
             if not isinstance(error, Unreachable) and failure.code() is not grpc.StatusCode.CANCELLED:
                 raise error from None
-            # Reconnect, so that the server's host name and the user's key are looked up again.
-            self._reconnect()
+            self.reconnect()
             return None
         make_printable(response)
         return response
 
-    def poll_with_retries(self, job_id: str) -> pb.PollProgramResponse:
-        """Return the state of a job, as soon as the server answers."""
-        return self._call(lambda: self._stub.PollProgram(pb.PollProgramRequest(job_id=job_id)))  # type: ignore[no-any-return]
+    def poll_with_retries(self, job_id: str, shards: Iterable[int]) -> pb.PollProgramResponse:
+        """Like `poll`, but wait until the server answers."""
+        request = pb.PollProgramRequest(job_id=job_id, shards=shards)
+        return self._call(lambda: self._stub.PollProgram(request))  # type: ignore[no-any-return]
 
     def stop(self, job_id: str, reason: str, leaving_rank: int | None) -> bool:
         """Stop a job, and return whether it has ended; see `StopProgramRequest`."""

@@ -132,7 +132,7 @@ def connect(
             job = program_job(shapes, tables, workers, rank is not None, settings, len(calls.addresses))
             job_id, job = _open(calls, name, job, finished_ok)
             initial_theta = dict(sorted(dense.items())) | rows
-        session = SessionThread(address, _identity(job_id, job, rank), initial_theta, timeout_s)
+        session = SessionThread(address, job, _identity(job_id, job, rank), initial_theta, timeout_s)
         on_error.callback(session.close)
         connection = Connection(calls, session, name, job_id, job, rank, dense, repeat)
         on_error.pop_all()

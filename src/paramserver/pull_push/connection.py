@@ -71,6 +71,8 @@ class Connection:
         self._tensor_order = [tensor.name for tensor in layout_of(job).tensors] if init is None else list(init)
         self._init = init
         self._may_repeat = may_repeat
+        #: The keys of the last pull from each table. A push usually has the same ones.
+        self._pulled_keys: dict[str, DistinctKeys] = {}
         label = f"job {name}" if rank is None else f"job {name}, rank {rank}"
         self._source = StepSource(calls, session, job_id, job, label, self._step_number, may_repeat)
         #: The step that has arrived and is not pushed yet.
@@ -161,6 +163,7 @@ class Connection:
             return {name: theta[name].copy() for name in self._tensor_order}
         wanted = parse_row_keys(rows)
         check_names("table", wanted, self._tables)
+        self._pulled_keys |= wanted
         return spread_rows(wanted, self._pull_rows(wanted))
 
     def _step_with_current_theta(self) -> Step | None:
@@ -244,9 +247,8 @@ class Connection:
         if gradient is not None:
             gradient = by_name("the gradient", gradient)
         version = step.version if self._pulled_version is None else self._pulled_version
-        dtype = step.buffer.flat.dtype
         while step is not None:
-            copied, wanted = write_gradient(gradient, samples, loss, step.buffer.views, self._tables, dtype)
+            copied, wanted = write_gradient(gradient, samples, loss, step.buffer, self._tables, self._pulled_keys)
             self._step = self._yielded_at = None
             self._source.push(step, Push(copied, wanted, min(version, step.version), time.perf_counter() - yielded_at))
             if self._may_repeat and self._job.server.durability != "log":
@@ -268,7 +270,7 @@ class Connection:
 
     def _stop(self, reason: str, leaving_rank: int | None) -> None:
         if self._source.end is None:
-            progress = self._calls.poll_with_retries(self._job_id)
+            progress = self._calls.poll_with_retries(self._job_id, self._source.pushed_shards)
             is_running = progress.state not in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED)
             if is_running and (lost := self._describe_lost_pushes(progress)):
                 error_class = JobFailed if self._may_repeat else RolledBack
@@ -278,10 +280,10 @@ class Connection:
         self._is_obsolete = True
 
     def _describe_lost_pushes(self, progress: pb.PollProgramResponse) -> str:
-        clocks = list(progress.clock)
+        clocks = dict(progress.clocks)
         if not self._has_rank and self._job.train.mode == "sync":
             # Do not count the open round as lost: its pushes may still be in flight, and any worker can repeat them.
-            clocks = [clock + 1 for clock in clocks]
+            clocks = {shard: clock + 1 for shard, clock in clocks.items()}
         if not (lost := self._source.describe_lost_pushes(clocks)):
             return ""
         return f"the server has lost {lost} in a crash, and θ {self._source.describe_rollback(progress.rollback)}"
@@ -306,7 +308,7 @@ class Connection:
         """Warn if the server crashed after the loop's last step, which the loop itself could not have noticed."""
         if self._source.end is not None or self._job.server.durability == "log":
             return
-        progress = self._calls.poll(self._job_id)
+        progress = self._calls.poll(self._job_id, self._source.pushed_shards)
         if progress is None:
             self._source.warn("the server does not answer. If it has crashed, the pushes since its snapshot are lost")
         elif lost := self._describe_lost_pushes(progress):

@@ -13,15 +13,17 @@ from typing import Any
 from paramserver.system.sockets import new_event_loop
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, RequestError
+from paramserver.wire.job.program import heartbeat_interval_s
+from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.program_session import Event, ProgramSession, Request, Step
 from paramserver.worker.reconnect import work
 
-#: How long to wait for a rank that is in use before failing. By then, the server would have noticed an unresponsive
-#: holder.
-RANK_IN_USE_TIMEOUT_S = 2.0
+#: How many intervals of heartbeats to wait for a rank that is in use before failing. By then, the server would have
+#: noticed an unresponsive holder.
+RANK_IN_USE_HEARTBEATS = 2
 
 #: The session blocks its event loop this long for a request. Waking it through the loop would slow short steps down.
 _BLOCKING_WAIT_S = 0.01
@@ -31,7 +33,7 @@ class SessionThread:
     """Joins the servers at once, and again whenever a connection breaks."""
 
     def __init__(
-        self, server: Server, identity: WorkerIdentity, init: Mapping[str, Array] | None, timeout_s: float
+        self, server: Server, job: Job, identity: WorkerIdentity, init: Mapping[str, Array] | None, timeout_s: float
     ) -> None:
         self._events: queue.SimpleQueue[Event | Exception] = queue.SimpleQueue()
         self._requests: queue.SimpleQueue[tuple[Step, Request]] = queue.SimpleQueue()
@@ -41,8 +43,9 @@ class SessionThread:
         self._session = ProgramSession(identity, init, self)
         self._loop = new_event_loop()
         self._loop.set_exception_handler(_log_unless_harmless)
+        rank_timeout_s = RANK_IN_USE_HEARTBEATS * heartbeat_interval_s(job)
         self._task = self._loop.create_task(
-            work(lambda: addresses_of(server), self._session, timeout_s, RANK_IN_USE_TIMEOUT_S)
+            work(lambda: addresses_of(server), self._session, timeout_s, rank_timeout_s)
         )
         self._thread = threading.Thread(target=self._run, name="paramserver-connection", daemon=True)
         self._thread.start()

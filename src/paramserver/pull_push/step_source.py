@@ -5,15 +5,16 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
-from paramserver.pull_push.calls import Calls
+from paramserver.pull_push.calls import REMINDER_INTERVAL_S, Calls
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, ModelError, NotReady, ParamserverError, RolledBack
 from paramserver.wire.job.program import ends_by_rule
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import describe_rollback
+from paramserver.wire.logs import OUTAGE_LOG_DELAY_S
 from paramserver.wire.security.printable import printable
 from paramserver.wire.tensors.embeddings import Keys
 from paramserver.wire.tensors.layout import Array
@@ -21,8 +22,11 @@ from paramserver.worker.program_session import Ask, Event, PullRows, Push, Refre
 
 log = logging.getLogger(__name__)
 
-#: Seconds without an event after which the server is asked what the job waits for.
+#: Seconds between attempts to get the result of a job that has ended.
 POLL_INTERVAL_S = 1.0
+
+#: A wait wakes up this often, to see whether the session has joined. On Windows, Ctrl-C needs that too.
+_WAKE_INTERVAL_S = 1.0
 
 
 class StepSource:
@@ -30,6 +34,9 @@ class StepSource:
 
     Every wait also ends with the job. It raises `JobFailed` if the job fails, and the session's error if the session
     fails.
+
+    The stream reports everything that ends a wait. So that thousands of workers can wait, the server is called only to
+    get the result, or to learn what the job waits for when a line of the log is due.
 
     Args:
         label: begins each line of the log, such as "job line, rank 0".
@@ -87,6 +94,18 @@ class StepSource:
         self._refusal_count = 0
         #: Whether the program has called `stop`, so that the stop is no news to its user.
         self._has_stopped = False
+        #: Whether the stream has reported the end of the job, and the job has not continued since.
+        self._awaits_result = False
+        #: When the server was last asked for the state of the job.
+        self._polled_at = -math.inf
+        #: When a wait was last logged, and the pause until the next line, which doubles up to `REMINDER_INTERVAL_S`.
+        self._logged_at = -math.inf
+        self._log_pause_s = OUTAGE_LOG_DELAY_S
+
+    @property
+    def pushed_shards(self) -> list[int]:
+        """The shards whose clocks `describe_lost_pushes` needs."""
+        return list(self._last_pushes)
 
     @property
     def has_ended_by_rule(self) -> bool:
@@ -159,9 +178,9 @@ class StepSource:
             return None
         return self.next_step() if is_same_step(self._offered_step.assignment, pushed.assignment) else None
 
-    def describe_lost_pushes(self, clocks: Sequence[int]) -> str:
+    def describe_lost_pushes(self, clocks: Mapping[int, int]) -> str:
         """Describe the pushes missing from a server with these clocks, such as "the push of step 3"; empty if none."""
-        lost = [each for shard, each in self._last_pushes.items() if clocks and each.step >= clocks[shard]]
+        lost = [each for shard, each in self._last_pushes.items() if each.step >= clocks.get(shard, math.inf)]
         if not lost:
             return ""
         first = min(self._step_number(pb.Assignment(shard=each.shard, step=clocks[each.shard])) for each in lost)
@@ -216,14 +235,30 @@ class StepSource:
             raise self._rollback_error
         began = time.monotonic()
         while not is_over() and self.end is None:
-            event = self._session.next_event(min(POLL_INTERVAL_S, timeout_s))
-            if event is None and time.monotonic() >= began + timeout_s:
-                return
+            now = time.monotonic()
             # Do not poll during a limited wait, as after Ctrl-C: a frozen server would hold that call much longer.
-            if (event is None and timeout_s == math.inf) or isinstance(event, pb.JobEnded):
-                self._poll(began)
+            until = began + timeout_s if timeout_s < math.inf else self._poll_due_at(began)
+            event = self._session.next_event(min(max(0.0, until - now), _WAKE_INTERVAL_S))
             if event is not None:
                 self._on_event(event)
+                if isinstance(event, pb.JobEnded):
+                    self._poll(began)
+            elif time.monotonic() >= until:
+                if timeout_s < math.inf:
+                    return
+                self._poll(began)
+
+    def _poll_due_at(self, began: float) -> float:
+        """Return when to call the server, in a wait that began at `began`."""
+        if self._awaits_result:
+            return self._polled_at + POLL_INTERVAL_S
+        if not self._session.is_waiting:
+            # The session itself reports a server that it cannot join.
+            return math.inf
+        return self._log_due_at(began)
+
+    def _log_due_at(self, began: float) -> float:
+        return max(began + OUTAGE_LOG_DELAY_S, self._logged_at + self._log_pause_s)
 
     def _on_event(self, event: Event) -> None:
         match event:
@@ -247,10 +282,16 @@ class StepSource:
             case pb.Notice():
                 self.warn(printable(event.text))
             case pb.JobStarted():
+                if self._last_pushes:
+                    # The session has connected again. The server may have moved, or have another key.
+                    self._calls.reconnect()
                 self._has_just_joined = True
+                self._awaits_result = False
                 self._rollback = event.rollback
             case pb.JobEnded(status=pb.JOB_STATE_REFUSED):
                 raise JobFailed(printable(event.reason))
+            case pb.JobEnded():
+                self._awaits_result = True
             case pb.Acknowledged() | pb.Refusal():
                 if self._unconfirmed_push is not None and is_same_step(event, self._unconfirmed_push):
                     self._unconfirmed_push = None
@@ -306,7 +347,13 @@ class StepSource:
             self.warn(f"a push did not count: {printable(refusal.reason)}")
 
     def _poll(self, began: float) -> None:
-        progress = self._calls.poll(self._job_id)
+        """Ask for the state of the job. Fetch its result if it has ended, and otherwise log a line if one is due."""
+        is_log_due = time.monotonic() >= self._log_due_at(began) and self._session.is_waiting
+        progress = self._calls.poll(self._job_id, self.pushed_shards)
+        self._polled_at = time.monotonic()
+        if is_log_due:
+            self._logged_at = self._polled_at
+            self._log_pause_s = min(2 * self._log_pause_s, REMINDER_INTERVAL_S)
         if progress is None:
             # Log nothing here, because the session already reports an unreachable server.
             return
@@ -315,8 +362,12 @@ class StepSource:
             raise JobFailed(progress.reason)
         if progress.state in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED):
             self._finish(progress)
-        elif self._session.is_waiting:
-            self._calls.log_wait(f"{self._label}: waiting for {self._awaited(progress.reason)}", began)
+            return
+        if progress.state == pb.JOB_STATE_WAITING:
+            # The job is back in the queue.
+            self._awaits_result = False
+        if is_log_due:
+            self.warn(f"waiting for {self._awaited(progress.reason)}")
 
     def _awaited(self, reason: str) -> str:
         """Return what this worker waits for, given what the job waits for; see `ranks.name_workers`."""
@@ -337,7 +388,7 @@ class StepSource:
         self.end = end
         self._offered_step = None
         self._unconfirmed_push = None
-        if not self.has_ended_by_rule and (lost := self.describe_lost_pushes(end.clock)):
+        if not self.has_ended_by_rule and (lost := self.describe_lost_pushes(end.clocks)):
             self.warn(f"the job has ended without {lost}: {end.reason}")
         elif end.state == pb.JOB_STATE_STOPPED and not self._has_stopped:
             self.warn(f"the job is stopped: {end.reason}")

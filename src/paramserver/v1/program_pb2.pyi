@@ -27,22 +27,31 @@ class OpenProgramResponse(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ...) -> None: ...
 
 class PollProgramRequest(_message.Message):
-    __slots__ = ("job_id",)
+    __slots__ = ("job_id", "shards")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
-    def __init__(self, job_id: _Optional[str] = ...) -> None: ...
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, job_id: _Optional[str] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PollProgramResponse(_message.Message):
-    __slots__ = ("state", "reason", "clock", "rollback")
+    __slots__ = ("state", "reason", "clocks", "rollback")
+    class ClocksEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    CLOCK_FIELD_NUMBER: _ClassVar[int]
+    CLOCKS_FIELD_NUMBER: _ClassVar[int]
     ROLLBACK_FIELD_NUMBER: _ClassVar[int]
     state: _common_pb2.JobState
     reason: str
-    clock: _containers.RepeatedScalarFieldContainer[int]
+    clocks: _containers.ScalarMap[int, int]
     rollback: _common_pb2.Rollback
-    def __init__(self, state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., clock: _Optional[_Iterable[int]] = ..., rollback: _Optional[_Union[_common_pb2.Rollback, _Mapping]] = ...) -> None: ...
+    def __init__(self, state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., clocks: _Optional[_Mapping[int, int]] = ..., rollback: _Optional[_Union[_common_pb2.Rollback, _Mapping]] = ...) -> None: ...
 
 class StopProgramRequest(_message.Message):
     __slots__ = ("job_id", "reason", "user", "leaving_rank")

@@ -26,7 +26,6 @@ from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.worker.compute import GradientComputation
 from paramserver.worker.exchange.chunks import block_slices
-from paramserver.worker.exchange.server import MAX_PENDING_ROW_PULLS
 from tests.support.server.in_process import Training, at_once
 from tests.support.server.single_process import refusals
 from tests.support.workloads import sparse_tasks
@@ -162,13 +161,14 @@ def test_recovery_from_any_snapshot_gives_the_same_bits() -> None:
 
 def test_many_keys_are_split_into_several_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     expected = Training(make_job(), access=Access.unrestricted()).finish(at_once)
-    # With 8 rows in a chunk, there are more messages than may be unanswered at once.
+    # With 8 rows in a chunk, there are more rows than may be requested at once.
+    monkeypatch.setattr("paramserver.worker.exchange.server.MAX_PENDING_ROW_BYTES", 100)
     monkeypatch.setattr("paramserver.worker.exchange.server.block_slices", lambda count, _size: block_slices(count, 8))
     found = Training(make_job(), access=Access.unrestricted())
     asked: list[str] = []
     found.on_message = lambda _: asked.append("")
     found.finish(at_once)
-    assert len(asked) > SHARDS * MAX_PENDING_ROW_PULLS
+    assert len(asked) > SHARDS * 16
     assert tables(found) == tables(expected)
 
 

@@ -49,13 +49,12 @@ def test_workers_do_not_prefetch_if_the_next_version_is_uncertain(
     assert kinds.count("pull") >= 6
 
 
-def test_with_tables_workers_pull_in_every_step_to_drop_rows_of_unfinished_pushes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_workers_prefetch_with_tables_too(monkeypatch: pytest.MonkeyPatch) -> None:
     job = with_tables("TwoTables", train={"dtype": "float32"}, optimizer={"name": "adam", "l1": 0.0})
+    expected = train(monkeypatch, job, 1)
     kinds = told(monkeypatch)
-    train(monkeypatch, job, 2)
-    assert kinds.count("pull") >= job.train.steps
+    assert train(monkeypatch, job, 2) == expected
+    assert kinds.count("pull") == 2
 
 
 @pytest.mark.long

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import numpy as np
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.partition.worker_session import Session
+from paramserver.server.partition.worker_session import MAX_BACKLOG_BYTES, MAX_QUEUED_ANSWERS, Session
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import load_nothing
@@ -87,3 +89,18 @@ def test_a_worker_that_never_reads_is_disconnected_before_it_costs_much_memory()
     assert cuts == [1]
     assert 64 < sent < 10_000
     assert not session._outbox
+
+
+def test_answers_that_were_read_do_not_count_towards_the_backlog() -> None:
+    session = Session(pb.Join(worker="w"))
+    answer = bytes(MAX_BACKLOG_BYTES // (4 * MAX_QUEUED_ANSWERS))
+    for _ in range(2 * MAX_QUEUED_ANSWERS):
+        session.send(answer)
+    # The queue is never empty, but it does not grow.
+    for _ in range(8 * MAX_QUEUED_ANSWERS):
+        asyncio.run(session.next_answer())
+        session.send(answer)
+    assert not session.closed
+    for _ in range(2 * MAX_QUEUED_ANSWERS + 1):
+        session.send(answer)
+    assert session.closed

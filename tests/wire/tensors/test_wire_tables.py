@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
+import tracemalloc
 from typing import Any
 
 import numpy as np
@@ -58,6 +59,20 @@ def test_an_initial_row_is_a_function_of_seed_table_key_and_column(seed: int, ke
         words = [mixed(first + column * 0x9E3779B97F4A7C15 & MASK) for column in (1, 2, 3)]
         expected = [((word >> 11) / 2**52 - 1) * 0.25 for word in words]
         assert row.tolist() == np.array(expected).astype(dtype).tolist()
+
+
+@pytest.mark.parametrize("table", [Table(1, 0.1), Table(50, 0.3, memory=7), Table(20_000, 1e-3)], ids=str)
+def test_many_initial_rows_equal_single_ones_and_need_little_memory(table: Table) -> None:
+    keys = np.arange(4_000_000 // table.dim)
+    dtype = np.dtype(np.float32)
+    tracemalloc.start()
+    rows = initial_rows(3, "emb", table, keys, dtype)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < 1.1 * rows.nbytes + 3 * keys.nbytes
+    for key in [*keys[:: 1 + keys.size // 100], keys[-1]]:
+        assert rows[key].tolist() == initial_rows(3, "emb", table, np.array([key]), dtype)[0].tolist()
+    assert not rows[:, table.dim - table.memory :].any()
 
 
 @pytest.mark.parametrize(("dim", "scale"), [(0, 0.0), (MAX_DIM + 1, 0.0), (1.0, 0.0), (1, -1.0), (1, float("nan"))])

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from paramserver.system.memory import used_bytes
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.transport import encrypted
 from paramserver.wire.transport.encrypted import EncryptedConnection
@@ -66,6 +67,42 @@ def test_data_arrives_for_any_read_and_write_sizes(parts: list[bytes], room: int
         up, down = sealing(worker, False), sealing(server, True)
         assert carried(up, down, parts, room) == b"".join(parts)
         assert carried(down, up, parts, room) == b"".join(parts)
+
+
+def test_idle_connections_keep_no_memory_for_records() -> None:
+    data = bytes(3 * encrypted.RECORD_BYTES)
+    with contextlib.ExitStack() as stack:
+        before = used_bytes()
+        for _ in range(100):
+            worker, server = socket.socketpair()
+            worker.setblocking(False)
+            server.setblocking(False)
+            sender, receiver = stack.enter_context(sealing(worker, False)), stack.enter_context(sealing(server, True))
+            assert carried(sender, receiver, [data], 300_000) == data
+        assert used_bytes() - before < 100 * 500_000
+
+
+def test_connections_with_unfinished_records_do_not_mix_them_up() -> None:
+    with contextlib.ExitStack() as stack:
+        links = []
+        for number in range(20):
+            worker, server = socket.socketpair()
+            worker.setblocking(False)
+            server.setblocking(False)
+            sender, receiver = stack.enter_context(sealing(worker, False)), stack.enter_context(sealing(server, True))
+            data = bytes([number]) * encrypted.RECORD_BYTES
+            assert sender.write([data]) == len(data)
+            assert sender.unsent
+            links.append((sender, receiver, data))
+        buffer = memoryview(bytearray(encrypted.RECORD_BYTES))
+        while links:
+            sender, receiver, data = links.pop(0)
+            with contextlib.suppress(BlockingIOError):
+                sender.write([])
+            try:
+                assert buffer[: receiver.read(buffer)] == data
+            except BlockingIOError:
+                links.append((sender, receiver, data))
 
 
 def test_data_larger_than_the_socket_buffer_arrives(ends: tuple[socket.socket, socket.socket]) -> None:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import array_shapes, arrays
@@ -20,7 +23,6 @@ def test_every_occurrence_of_a_key_gets_its_row(named: np.ndarray, dim: int) -> 
     spread = wanted.spread(rows)
     assert spread.shape == (*named.shape, dim)
     np.testing.assert_array_equal(spread, named[..., None] * 10.0 + np.arange(dim))
-    assert not spread.flags.writeable
 
 
 @given(NAMED, st.integers(1, 3), st.sampled_from([np.float32, np.float64]), st.integers(1, 9))
@@ -39,6 +41,27 @@ def test_gradients_of_one_key_are_summed_in_order_of_occurrence(
             total += flat[place]
         expected = (total * samples).astype(dtype)
         assert row.tolist() == expected.tolist() or wanted.inverse is None
+
+
+@pytest.mark.parametrize("distinct", [3, 10_000, 10**9])
+@pytest.mark.parametrize("order", ["C", "F"])
+def test_many_gradients_have_the_bits_of_a_sum_in_float64_and_need_little_memory(distinct: int, order: str) -> None:
+    rng = np.random.default_rng(0)
+    keys = rng.integers(distinct, size=20_000)
+    gradient = np.array(
+        rng.standard_normal((keys.size, 48)) * 10.0 ** rng.integers(-6, 6, (keys.size, 1)), "f", order=order
+    )
+    totals = {key: np.zeros(48) for key in sorted(keys.tolist())}
+    for key, row in zip(keys.tolist(), gradient, strict=True):
+        totals[key] += row
+    # float32 cannot hold this factor.
+    samples = 2**24 + 1
+    tracemalloc.start()
+    found = DistinctKeys.of(keys).gather(gradient, samples)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    np.testing.assert_array_equal(found, (np.array([*totals.values()]) * samples).astype(np.float32), strict=True)
+    assert peak < 3 * gradient.nbytes
 
 
 def test_ascending_keys_are_used_unchanged() -> None:

@@ -73,10 +73,16 @@ def sockets(ports: Container[int], is_remote: bool = True) -> Iterator[Endpoint]
 def connections(port: int, at_least: int) -> set[Endpoint]:
     """Return the remote ends of the connections that a port has accepted; none if there are fewer than `at_least`."""
     with suppress(OSError):
-        if len(os.listdir("/proc/self/fd")) >= at_least:
+        if _descriptor_table_size() >= at_least and len(os.listdir("/proc/self/fd")) >= at_least:
             accepted = {end.descriptor for end in sockets((port,), is_remote=False)}
             return {end for end in sockets(range(1 << 16)) if end.descriptor in accepted and len(accepted) >= at_least}
     return set()
+
+
+def _descriptor_table_size() -> int:
+    """Return an upper bound for the number of open files. Listing thousands of them takes milliseconds."""
+    with open("/proc/self/status", "rb") as status:
+        return next((int(line.split()[1]) for line in status if line.startswith(b"FDSize:")), sys.maxsize)
 
 
 def disconnect(end: Endpoint) -> None:

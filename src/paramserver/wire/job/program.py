@@ -107,6 +107,14 @@ def ranks_may_leave(job: Job) -> bool:
     return counts_updates(job) and not job.train.weighted
 
 
+def heartbeat_interval_s(job: Job) -> float:
+    """Return how often a program's workers send a message at least. Silence shows that a worker may be gone.
+
+    Beyond a hundred workers, the interval grows, so that the heartbeats of all cost the server no more.
+    """
+    return max(1.0, job.data.shards / 100)
+
+
 def ends_by_rule(job: Job) -> bool:
     """Return whether the job may be done while workers are in a step, whose pushes then do not count."""
     has_rule = job.stop.target_loss is not None or job.stop.tolerance or job.stop.max_seconds

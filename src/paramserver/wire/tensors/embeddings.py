@@ -38,6 +38,9 @@ GOLDEN_GAMMA = np.uint64(0x9E3779B97F4A7C15)
 _FIRST_MULTIPLIER = np.uint64(0xBF58476D1CE4E5B9)
 _SECOND_MULTIPLIER = np.uint64(0x94D049BB133111EB)
 
+#: The number of initial values that are computed at once, so that their 64-bit words stay in the cache.
+_BLOCK_VALUES = 1 << 14
+
 
 @dataclass(frozen=True, slots=True)
 class Table:
@@ -284,17 +287,40 @@ def initial_rows(seed: int, name: str, table: Table, keys: Keys, dtype: np.dtype
     Column c of a row is word c of a SplitMix64 stream that starts at a hash of seed, table name and key, scaled to
     [−scale, scale). The last `memory` columns are 0.
     """
-    rows = np.zeros((keys.size, table.dim), dtype)
-    random_columns = table.dim - table.memory
     if not table.scale:
-        return rows
+        return np.zeros((keys.size, table.dim), dtype)
+    columns = table.dim - table.memory
+    rows = np.empty((keys.size, table.dim), dtype)
+    rows[:, columns:] = 0
     digest = hashlib.blake2b(f"{seed}/{name}".encode(), digest_size=8).digest()
     table_seed = np.frombuffer(digest, "<u8").astype(np.uint64)
-    counters = np.arange(1, random_columns + 1, dtype=np.uint64) * GOLDEN_GAMMA
-    words = mix(mix(keys.view(np.uint64) ^ table_seed)[:, None] + counters)
-    # 53 bits are exact in float64: the only rounding is the last one, to the table's dtype.
-    rows[:, :random_columns] = ((words >> np.uint64(11)) * 2.0**-52 - 1.0) * table.scale
+    starts = mix(keys.view(np.uint64) ^ table_seed)
+    block_rows = max(1, min(keys.size, _BLOCK_VALUES // columns))
+    # Flat arrays are faster than broadcasting, which would loop over short rows.
+    counters = np.tile(np.arange(1, columns + 1, dtype=np.uint64) * GOLDEN_GAMMA, block_rows)
+    for first in range(0, keys.size, block_rows):
+        block = slice(first, first + block_rows)
+        states = starts[block].repeat(columns)
+        states += counters[: states.size]
+        rows[block, :columns] = _uniform(mix(states), table.scale).reshape(-1, columns)
     return rows
+
+
+def _uniform(words: Words, scale: float) -> Array:
+    """Turn random words, which are overwritten, into float64 values in [−scale, scale)."""
+    # 53 bits are exact in float64. numpy converts signed integers faster than unsigned ones.
+    words >>= np.uint64(11)
+    values = words.view(np.int64).astype(np.float64)
+    values -= 2.0**52
+    values *= scale * 2.0**-52
+    return values
+
+
+def put_rows(target: Array, indices: Array, rows: Array) -> None:
+    """Write rows, shape (n, dim), to these indices of a C-contiguous array."""
+    # numpy copies a row as one opaque cell almost twice as fast as value by value.
+    cell = np.dtype((np.void, target.shape[1] * target.itemsize))
+    target.view(cell)[:, 0][indices] = np.ascontiguousarray(rows, target.dtype).view(cell)[:, 0]
 
 
 def read_keys(payload: memoryview, count: int) -> Keys:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, MutableSequence
+from collections.abc import Mapping, MutableSequence, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
+from paramserver.v1.pull_push_pb2 import Tensor
 from paramserver.wire import limits
 from paramserver.wire.errors import RequestError
 
@@ -59,7 +60,7 @@ def check_fields(message: Message) -> None:
 
 
 def _check_message(message: Message) -> None:
-    for field, value in message.ListFields():
+    for field, value in _fields_to_check(message):
         bounds = bounds_of(field)
         if isinstance(value, str) and bounds.is_shortened:
             setattr(message, field.name, value[: bounds.length])
@@ -73,6 +74,13 @@ def _check_message(message: Message) -> None:
             entries = (*value, *value.values()) if isinstance(value, Mapping) else value
             for entry in entries:
                 _check_value(entry, bounds)
+
+
+def _fields_to_check(message: Message) -> Sequence[tuple[Any, Any]]:
+    if not isinstance(message, Tensor):
+        return message.ListFields()
+    # Leave out the bytes of a tensor: they have no limit, and reading them would copy them.
+    return [(field, getattr(message, field.name)) for field in message.DESCRIPTOR.fields if field.name != "data"]
 
 
 def _check_value(value: float | str | bytes | Message, bounds: Bounds) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import struct
+from collections import deque
 from collections.abc import Sequence
 
 from cryptography.exceptions import InvalidTag
@@ -18,6 +19,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from paramserver.system.memory import anonymous
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.transport.connection import Connection
 
@@ -27,8 +29,15 @@ _LENGTH = struct.Struct("<I")
 _TAG_BYTES = 16
 #: Maximum data per record: small enough that one record is encrypted while the previous one is in transit.
 RECORD_BYTES = 1 << 20
+_ENCODED_RECORD_BYTES = _LENGTH.size + RECORD_BYTES + _TAG_BYTES
 #: Number of records per key. That is 64 GiB at most, far below the limits of GCM.
 _RECORDS_PER_KEY = 1 << 16
+#: A buffer of at least this size is not joined with its neighbours, because a copy costs more than another record.
+_MIN_SEPARATE_BYTES = 1 << 17
+
+_NO_BYTES = memoryview(b"")
+#: Memory for records. A connection has some only while a record is under way, so that an idle one costs little.
+_spare_records: deque[memoryview] = deque(maxlen=16)
 
 
 class EncryptedConnection(Connection):
@@ -41,13 +50,12 @@ class EncryptedConnection(Connection):
         self._send_keys = _Keys(secret, b"from the server" if is_server else b"from the worker")
         self._receive_keys = _Keys(secret, b"from the worker" if is_server else b"from the server")
         #: The record that is being sent, and what is left of it.
-        self._send_record = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
-        self._unsent_record = self._send_record[:0]
+        self._send_record = self._unsent_record = _NO_BYTES
         #: The record that is being received, and how many of its bytes have arrived.
-        self._receive_record = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
+        self._receive_record = _NO_BYTES
         self._filled = 0
         #: Decrypted data that did not fit in the reader's buffer.
-        self._decrypted = memoryview(b"")
+        self._decrypted = _NO_BYTES
 
     @property
     def unsent(self) -> int:  # type: ignore[override]
@@ -74,9 +82,10 @@ class EncryptedConnection(Connection):
             OSError: if nobody reads any more.
         """
         while self._unsent_record:
-            self._unsent_record = self._unsent_record[self.socket.send(self._unsent_record) :]
+            self._send_more()
         data = _first_bytes(buffers, RECORD_BYTES)
         if data:
+            self._send_record = _borrow_record()
             _LENGTH.pack_into(self._send_record, 0, len(data))
             end = _LENGTH.size + len(data) + _TAG_BYTES
             cipher, nonce = self._send_keys.next()
@@ -85,8 +94,14 @@ class EncryptedConnection(Connection):
             )
             self._unsent_record = self._send_record[:end]
             with contextlib.suppress(BlockingIOError):
-                self._unsent_record = self._unsent_record[self.socket.send(self._unsent_record) :]
+                self._send_more()
         return len(data)
+
+    def _send_more(self) -> None:
+        self._unsent_record = self._unsent_record[self.socket.send(self._unsent_record) :]
+        if not self._unsent_record:
+            _spare_records.append(self._send_record)
+            self._send_record = self._unsent_record = _NO_BYTES
 
     def read(self, buffer: memoryview) -> int:
         """Fill `buffer` from its start once a whole record has arrived, and return the number of bytes; 0 at the end.
@@ -96,21 +111,28 @@ class EncryptedConnection(Connection):
             Unreachable: if a record was changed in transit. The peer is not to blame, and a new connection helps.
         """
         if not self._decrypted:
-            size = self._receive()
-            if size == 0:
-                return 0
-            ciphertext = self._receive_record[_LENGTH.size : size]
-            length = len(ciphertext) - _TAG_BYTES
-            # Large tensors are decrypted directly into their destination.
-            out = buffer[:length] if length <= len(buffer) else memoryview(bytearray(length))
-            self._decrypt(ciphertext, out)
-            self._filled = 0
+            self._receive_record = self._receive_record or _borrow_record()
+            try:
+                size = self._receive()
+                if size == 0:
+                    return 0
+                ciphertext = self._receive_record[_LENGTH.size : size]
+                length = len(ciphertext) - _TAG_BYTES
+                # Large tensors are decrypted directly into their destination.
+                out = buffer[:length] if length <= len(buffer) else memoryview(bytearray(length))
+                self._decrypt(ciphertext, out)
+                self._filled = 0
+            finally:
+                if not self._filled:
+                    _spare_records.append(self._receive_record)
+                    self._receive_record = _NO_BYTES
             if length <= len(buffer):
                 return length
             self._decrypted = out
         count = min(len(buffer), len(self._decrypted))
         buffer[:count] = self._decrypted[:count]
-        self._decrypted = self._decrypted[count:]
+        # Even an empty slice would keep the memory.
+        self._decrypted = self._decrypted[count:] or _NO_BYTES
         return count
 
     def _receive(self) -> int:
@@ -155,12 +177,19 @@ class _Keys:
         return self._cipher, number.to_bytes(12, "little")
 
 
+def _borrow_record() -> memoryview:
+    # Another thread could take the last one between a check and the `pop`.
+    with contextlib.suppress(IndexError):
+        return _spare_records.pop()
+    return memoryview(anonymous(_ENCODED_RECORD_BYTES))
+
+
 def _first_bytes(buffers: Sequence[Buffer], max_bytes: int) -> Buffer:
     """Return up to `max_bytes` leading bytes as one buffer, without a copy if the first buffer is long enough."""
     first = buffers[0] if buffers else b""
     if len(first) >= max_bytes:
         return memoryview(first)[:max_bytes]
-    if len(buffers) < 2:
+    if len(buffers) < 2 or max(len(first), len(buffers[1])) >= _MIN_SEPARATE_BYTES:
         return first
     joined = bytearray()
     for buffer in buffers:
