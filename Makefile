@@ -22,7 +22,7 @@ SEPARATE := compose or kubernetes or windows or gpu
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check docs chaos test-rest test-all simulate wheel constraints oldest browser compose kubernetes windows gpu bench large-data large-model proto formats clean
+.PHONY: help setup demo test check docs chaos test-rest test-all simulate wheel constraints oldest browser compose kubernetes windows gpu bench kvstore large-data large-model proto formats clean
 
 # Targets marked with ### are those that a newcomer needs first.
 help:
@@ -142,8 +142,19 @@ gpu: $(call with,test pytorch) ## train scripts on NVIDIA GPUs: a device for eac
 	    || { echo "make gpu needs an NVIDIA GPU, and PyTorch sees none here. No test has run." >&2; exit 1; }
 	$(BIN)/python -m pytest -ra -m gpu tests/torch
 
-bench: $(call with,peers) ## time the rounds and update the docs; NAME=network, memory, clicks or durability measures that instead
+bench: $(call with,peers) ## time the rounds and update the docs; NAME=network, memory, clicks, many_ranks or durability measures that instead
 	$(BIN)/python -m benchmarks$(NAME:%=.%) --write
+
+kvstore: $(call with) .venv-mxnet/.ready ## compare pull and push with MXNet's KVStore; needs Linux on x86-64; see OPTIONS=--help
+	$(BIN)/python -m benchmarks.kvstore --mxnet .venv-mxnet/bin/python $(or $(OPTIONS),--quick)
+
+# MXNet's last release needs an old numpy, so it cannot share .venv.
+.venv-mxnet/.ready:
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] != (3, 11))' \
+	    || { echo "MXNet needs Python 3.11: make kvstore PYTHON=python3.11" >&2; exit 1; }
+	$(PYTHON) -m venv --clear .venv-mxnet
+	.venv-mxnet/bin/python -m pip install --quiet 'mxnet==1.9.1' 'numpy==1.23.5'
+	touch $@
 
 large-data: $(call with) ## train on 4 GB from S3 in containers of 750 MB, and kill one; needs Docker and SeaweedFS; see OPTIONS=--help
 	$(BIN)/python -m benchmarks.large_data.containers $(OPTIONS)
@@ -164,4 +175,4 @@ formats: $(call with,test lint pytorch) ## renew the protocol's baseline, and wr
 	$(BIN)/python -m tests.formats $(if $(FORCE),--force)
 
 clean: ## remove what the other targets made, except the results in runs/
-	rm -rf $(VENV) .venv-oldest .venv-uv .venv-proto .venv-windows dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) .venv-oldest .venv-uv .venv-proto .venv-windows .venv-mxnet dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -1,14 +1,18 @@
-"""The benchmark of rounds and the experiments still run against the current interface, at their smallest size."""
+"""The benchmarks and the experiments still run against the current interface, at their smallest size."""
 
 from __future__ import annotations
 
 import importlib
 import json
+import sys
 from pathlib import Path
 
 import pytest
 
-from benchmarks import rounds
+from benchmarks import many_ranks, rounds
+from benchmarks.kvstore.__main__ import measure
+from benchmarks.kvstore.plan import Comparison, Load, Setup
+from benchmarks.machines import Unavailable
 
 pytestmark = pytest.mark.long
 
@@ -21,6 +25,23 @@ def test_rounds_are_timed(capsys: pytest.CaptureFixture[str]) -> None:
     found = json.loads(capsys.readouterr().out)
     assert 0 < found["p10_ms"] <= found["median_ms"] <= found["p90_ms"]
     assert found["bytes_pushed"] == 2 * 1000 * 4
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_hundreds_of_ranks_get_the_right_sum_without_a_warning(mode: str) -> None:
+    assert many_ranks.measure(300, mode).megabytes < 1
+
+
+def test_all_transports_of_the_kvstore_benchmark_give_the_same_bits() -> None:
+    comparison = Comparison(Setup("rows", 5000, dim=4, servers=2), [Load(3, 1000, "zipf")], [])
+    try:
+        found = list(measure(comparison, dict.fromkeys(["shm", "tcp", "enc"], sys.executable), repeats=1))
+    except Unavailable as error:
+        pytest.skip(str(error))
+    assert len({each.bits for each in found}) == 1
+    assert all(each.total > 0 and min(each.times) > 0 for each in found)
 
 
 @pytest.mark.parametrize("name", ["byzantine", "delays", "local_steps", "stragglers", "compression"])
