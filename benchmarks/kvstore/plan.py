@@ -96,13 +96,14 @@ def _rows(quick: bool) -> Iterator[Comparison]:
 
 
 def _latency(quick: bool) -> Iterator[Comparison]:
-    rows = [Load(2, 100, "sorted")]
+    rows = [Load(8, 100, "sorted")]
     for mode, servers in product(("sync", "async"), (1, 2)):
         far = Setup("latency", 1000, mode, servers=servers, round_trip_ms=200)
-        dense = [Load(2)] if quick else [Load(2), Load(2, overlap_ms=200)]
+        dense = [Load(8)] if quick else [Load(8), Load(8, overlap_ms=200)]
         yield Comparison(far, dense, ["enc", "unary"] if servers == 1 and not quick else ["enc"])
         yield Comparison(replace(far, dim=4), rows, ["enc"])
-    yield Comparison(Setup("latency", 1000, tensors=26, dim=4, round_trip_ms=200), rows, ["enc"])
+    # About as many keys in all. With more bytes, congestion control would add to the time.
+    yield Comparison(Setup("latency", 1000, tensors=26, dim=4, round_trip_ms=200), [Load(8, 4, "sorted")], ["enc"])
 
 
 def _workers(quick: bool) -> Iterator[Comparison]:
