@@ -1,4 +1,4 @@
-"""Measures what each of many real ranks costs one server: `python -m benchmarks.many_ranks [--ranks 16 1000]`.
+"""Measures the server's cost for each rank of a large job: `python -m benchmarks.many_ranks [--ranks 16 1000]`.
 
 The ranks are threads of a few processes. Each calls `ps.connect`, and has its own encrypted connection, as it would on
 another machine. θ has 1,000 values, and the ranks compute nothing. The benchmark fails if θ ends up wrong, or if a rank
@@ -69,7 +69,7 @@ def run_ranks(address: str, mode: str, ranks: range, workers: int, driver: Conne
         driver.recv()
 
     barrier = threading.Barrier(len(ranks), wait_for_driver)
-    # Rank r always pushes r + 1. In sync, an update is the mean of a round, and in async each push is one.
+    # Rank r always pushes r + 1. In sync, an update is the mean of a round, and in async, each push is an update.
     expected = -(STEPS + 1) * (workers + 1) / 2 * (1 if mode == "sync" else workers)
 
     def run(rank: int) -> list[str]:
@@ -156,11 +156,13 @@ def _release(pipes: list[Connection]) -> None:
 def main() -> None:
     """Print a line for each mode and number of ranks."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.many_ranks", description=__doc__)
-    parser.add_argument("--ranks", type=int, nargs="+", default=[16, 256, 1000])
-    parser.add_argument("--modes", nargs="+", choices=["sync", "async"], default=["sync", "async"])
-    parser.add_argument("--processes", type=int, default=8, help="the number of processes that hold the ranks")
+    parser.add_argument("--ranks", type=page.count, nargs="+", default=[16, 256, 1000], help="the sizes of the jobs")
+    parser.add_argument(
+        "--modes", nargs="+", choices=["sync", "async"], default=["sync", "async"], help="by default, both"
+    )
+    parser.add_argument("--processes", type=page.count, default=8, help="the number of processes that hold the ranks")
     parser.add_argument("--shared-memory", action="store_true", help="connect as on one machine")
-    parser.add_argument("--repeats", type=int, default=3, help="each figure is the median of this many runs")
+    parser.add_argument("--repeats", type=page.count, default=3, help="each figure is the median of this many runs")
     parser.add_argument("--write", action="store_true", help="update docs/performance.md")
     options = parser.parse_args()
     os.environ[KEY_VARIABLE] = new_key()

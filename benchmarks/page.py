@@ -14,6 +14,13 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 
 
+def count(text: str) -> int:
+    """Parse an option that must be 1 or more, such as the number of runs."""
+    if int(text) < 1:
+        raise ValueError(text)
+    return int(text)
+
+
 def number(value: float) -> str:
     """Return three significant digits, without an exponent."""
     if value and abs(value) < 100:

@@ -82,7 +82,7 @@ OPTIONS = (
     # By default, gRPC drops anybody's calls once a thousand wait for the guard.
     ("grpc.server.max_pending_requests", 1 << 20),
     ("grpc.server.max_pending_requests_hard_limit", 1 << 20),
-    # It also drops a call that has waited for 30 s, which can happen while a thousand workers join.
+    # By default, gRPC drops a call that has waited for 30 s, which can happen while a thousand workers join.
     ("grpc.server_max_unrequested_time_in_server", 3600),
 )
 

@@ -2,8 +2,11 @@
 
     make kvstore OPTIONS="--quick --only ^rows"
 
-That installs MXNet in an environment of its own. The benchmark needs Linux on x86-64, and namespaces. Workers compute
-nothing, and servers save no snapshots. It fails if a result in sync differs from MXNet's.
+This command installs MXNet in a separate environment. The benchmark needs Linux on x86-64 with network namespaces.
+Workers compute nothing, and servers save no snapshots. The benchmark fails if a result in sync differs from MXNet's.
+
+A line's name begins with dense, rows, latency or workers. "rows 1Mx16 sgd sync 1s 2w 10k zipf" is a table of a million
+rows and 16 columns on 1 server, with 2 workers that pull and push 10,000 keys each.
 
 Systems
     mxnet   dist_sync or dist_async over plain TCP. MXNet cannot encrypt.
@@ -13,7 +16,7 @@ Systems
     unary   the calls Pull and Push over TLS, with tensors as bytes.
 
 Keys
-    zipf, uniform   a batch as a program has it: unsorted, with repeats. Both systems pay for merging them.
+    zipf, uniform   a typical batch: unsorted, with repeats. Both systems pay for merging them.
     sorted          uniform, distinct and ascending, which measures the servers' tables alone.
     new             never seen before. MXNet's tables have a fixed size, so it gets uniform keys instead.
 
@@ -28,6 +31,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import shutil
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -64,6 +68,9 @@ def _run(options: argparse.Namespace) -> list[Measurement]:
             continue
         pythons = {"mxnet": options.mxnet} if options.mxnet else {}
         pythons |= dict.fromkeys(options.systems or comparison.systems, sys.executable)
+        if comparison.setup.dim or comparison.setup.servers > 1:
+            # The unary calls support neither.
+            pythons.pop("unary", None)
         found = list(measure(comparison._replace(loads=loads), pythons, options.repeats))
         for load in loads:
             for number, each in enumerate(each for each in found if each.load == load):
@@ -72,17 +79,37 @@ def _run(options: argparse.Namespace) -> list[Measurement]:
     return run
 
 
+def _program(name: str) -> str:
+    if (path := shutil.which(name)) is None:
+        raise argparse.ArgumentTypeError(f"there is no program {name!r}")
+    return os.path.abspath(path)
+
+
+def _pattern(text: str) -> str:
+    try:
+        return re.compile(text).pattern
+    except re.error as error:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a regular expression: {error}") from None
+
+
 def main() -> None:
     """Print a line for each load and system, and then the summary."""
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.kvstore", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--mxnet", metavar="PYTHON", type=os.path.abspath, help="without it, there are no ratios")
-    parser.add_argument("--quick", action="store_true", help="a selection that takes about five minutes")
-    parser.add_argument("--only", metavar="REGEX", default="", help="run the lines whose first column matches")
-    parser.add_argument("--systems", nargs="+", choices=["shm", "tcp", "enc", "unary"], help="instead of each line's")
-    parser.add_argument("--repeats", type=int, default=3, help="each line is the median of this many timings")
-    parser.add_argument("--runs", type=int, default=1, help="the summary is the median of this many runs")
+    parser.add_argument(
+        "--mxnet", metavar="PYTHON", type=_program, help="a Python that has MXNet; needed for the ratios"
+    )
+    parser.add_argument("--quick", action="store_true", help="a selection that takes about six minutes")
+    parser.add_argument("--only", metavar="REGEX", type=_pattern, default="", help="run the lines whose name matches")
+    parser.add_argument(
+        "--systems",
+        nargs="+",
+        choices=["shm", "tcp", "enc", "unary"],
+        help="run these systems instead of the default ones",
+    )
+    parser.add_argument("--repeats", type=page.count, default=3, help="each line is the median of this many timings")
+    parser.add_argument("--runs", type=page.count, default=1, help="the summary is the median of this many runs")
     parser.add_argument("--write", action="store_true", help="put the summary into docs/performance.md")
     options = parser.parse_args()
     if options.write and (options.only or options.systems or not options.mxnet):

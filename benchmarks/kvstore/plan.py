@@ -16,7 +16,7 @@ _MILLION = 10**6
 
 @dataclass(frozen=True)
 class Setup:
-    """What the servers hold: `size` dense values in `tensors` tensors or, with `dim`, as many tables of `size` rows."""
+    """The servers hold `size` dense values in `tensors` tensors. With `dim`, each tensor is a table of `size` rows."""
 
     #: One of dense, rows, latency and workers.
     section: str
@@ -41,7 +41,7 @@ class Setup:
 
 @dataclass(frozen=True)
 class Load:
-    """What each worker does in one timing. It sleeps for `overlap_ms` after a push, while messages could travel."""
+    """What each worker does in one timing. After a push, it sleeps for `overlap_ms` to simulate other work."""
 
     steps: int
     keys: int = 0
@@ -102,13 +102,13 @@ def _latency(quick: bool) -> Iterator[Comparison]:
         dense = [Load(8)] if quick else [Load(8), Load(8, overlap_ms=200)]
         yield Comparison(far, dense, ["enc", "unary"] if servers == 1 and not quick else ["enc"])
         yield Comparison(replace(far, dim=4), rows, ["enc"])
-    # About as many keys in all. With more bytes, congestion control would add to the time.
+    # The total number of keys is about the same as above. With more, congestion control would add to the time.
     yield Comparison(Setup("latency", 1000, tensors=26, dim=4, round_trip_ms=200), [Load(8, 4, "sorted")], ["enc"])
 
 
 def _workers(quick: bool) -> Iterator[Comparison]:
     for workers, mode in [(16, "sync")] if quick else product((2, 16, 64), ("sync", "async")):
-        yield Comparison(Setup("workers", 1000, mode, workers=workers), [Load(192 // workers)], ["enc", "unary"])
+        yield Comparison(Setup("workers", 1000, mode, workers=workers), [Load(192 // workers)], ["tcp", "enc", "unary"])
 
 
 def _short(number: int) -> str:

@@ -42,7 +42,7 @@ def first_theta(setup: Setup) -> dict[str, Array]:
 
 
 def pause(load: Load) -> None:
-    """Sleep instead of the work that a program could do after its push."""
+    """Sleep to simulate work after a push."""
     if load.overlap_ms:
         time.sleep(load.overlap_ms / 1000)
 

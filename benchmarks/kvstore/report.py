@@ -1,4 +1,4 @@
-"""Turns measurements into a line each, and into the tables of docs/performance.md."""
+"""Formats each measurement as a line, and all of them as the tables of docs/performance.md."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from benchmarks.kvstore.cluster import Times
 from benchmarks.kvstore.plan import Load, Setup
 
 _NAMES = "values/tensors or rows x dim; servers, workers"
-HEAD = f"{_NAMES:51}    wall  server  worker |   wall server worker   both | bits"
+HEAD = (
+    f"{'':55}milliseconds         |   divided by MXNet's        |\n"
+    f"{_NAMES:51}    wall  server  worker |   wall server worker   both | bits"
+)
 
-_SYSTEMS = {"tcp": "plain TCP", "enc": "only ours encrypted", "shm": "shared memory", "unary": "unary calls"}
+_SYSTEMS = {"tcp": "plain TCP", "enc": "encrypted (MXNet is not)", "shm": "shared memory", "unary": "unary calls"}
 
-#: The systems add in another order, so their results differ by rounding.
+#: The systems add in different orders, so their results differ by rounding.
 _TOLERANCE = 1e-3
 
 
@@ -45,7 +48,7 @@ class Measurement(NamedTuple):
 
     @property
     def is_wrong(self) -> bool:
-        """Whether the result should be MXNet's, and is not."""
+        """Whether the result differs from MXNet's when it should match."""
         if self.peer is None or self.setup.mode != "sync" or self.load.distribution == "new":
             return False
         return not abs(self.total - self.peer.total) <= _TOLERANCE * self.peer.total
@@ -96,7 +99,7 @@ def _groups_of(found: Measurement) -> list[str]:
         return ["rows, new keys"]
     return [
         "rows, known keys",
-        *([f"rows, known keys, only with {setup.servers} servers"] if setup.servers > 1 else []),
+        *([f"rows, known keys, {setup.servers} servers"] if setup.servers > 1 else []),
     ]
 
 

@@ -21,7 +21,7 @@ class MxnetWorker:
         self._store = mx.kv.create(f"dist_{setup.mode}")
         settings = {"learning_rate": LEARNING_RATE, "rescale_grad": 1 / setup.workers if setup.mode == "sync" else 1}
         if setup.optimizer == "adagrad":
-            # MXNet adds it under the root.
+            # MXNet adds epsilon inside the square root.
             settings["eps"] = EPSILON**2
         self._store.set_optimizer(mx.optimizer.create(setup.optimizer, **settings))
         self._names = list(range(setup.tensors))

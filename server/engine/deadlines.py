@@ -41,7 +41,7 @@ class Deadlines:
     """The deadlines of a job, derived from the step times that are measured in its current phase.
 
     Args:
-        program_heartbeat_s: the interval of heartbeats if the job is a program's; otherwise None.
+        program_heartbeat_s: the heartbeat interval for a program; None for any other job.
     """
 
     def __init__(self, server: ServerSection, program_heartbeat_s: float | None = None) -> None:

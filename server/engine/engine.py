@@ -246,7 +246,7 @@ class Engine:
     def _give_work(self, event: ev.Event, effects: list[Effect], now: float) -> None:
         """Lease out free shards, and answer the pulls that an event has unblocked."""
         previous_slowest = self.slowest_clock
-        # A push or a pull moves no clock back. With a thousand shards, a search is much faster than `min`.
+        # Pushes and pulls never move a clock back. With a thousand shards, a search is much faster than `min`.
         if not isinstance(event, _AFFECTS_ONLY_SENDER) or previous_slowest not in self.clocks:
             self.slowest_clock = min(self.clocks)
         # Skip trading on a join: workers often join in bursts, and shards would move again after each one.

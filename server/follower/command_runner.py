@@ -210,7 +210,7 @@ class CommandRunner:
             self._send(pb.FollowResponse(initialised=pb.Initialised(layout_digest=self.store.layout_digest)))
 
     def _fetch(self, session: Session, version: int, number: int, held: int | None) -> None:
-        """Handle a worker's request for θ. Its earlier steps are pushed or given up, so drop their rows."""
+        """Handle a worker's request for θ. It has pushed or abandoned its earlier steps, so drop their rows."""
         session.rows.clear()
         if number >= session.number:
             session.number = number

@@ -163,7 +163,7 @@ class Session:
     presence: Presence | None = None
     #: Answers of one or more messages each. Sessions share the bytes of equal messages.
     _outbox: deque[Sequence[Message]] = field(default_factory=deque)
-    #: The sizes of the last answers in `_outbox`, and their sum. `backlog` removes those that no longer wait.
+    #: The sizes of the last answers in `_outbox`, and their sum. `backlog` removes those that are sent or next.
     _answer_sizes: deque[int] = field(default_factory=deque)
     _backlog: int = 0
     #: Added to `MAX_BACKLOG_BYTES` if the server passes on whole vectors.
@@ -239,7 +239,7 @@ class Session:
 
     @property
     def backlog(self) -> int:
-        """The bytes that wait behind the next answer."""
+        """The bytes that are queued behind the next answer."""
         while self._answer_sizes and len(self._answer_sizes) >= len(self._outbox):
             self._backlog -= self._answer_sizes.popleft()
         return self._backlog

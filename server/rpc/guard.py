@@ -46,8 +46,8 @@ log = logging.getLogger(__name__)
 #: Seconds between checks of the server's key files.
 _KEY_CHECK_INTERVAL_S = 0.5
 
-#: These calls come in every step. Like the messages on a stream, they rely on the last check of the key files. All
-#: other calls read the files again.
+#: Workers make these calls in every step. Like the messages on a stream, they rely on the last check of the key files.
+#: All other calls read the files again.
 _PER_STEP_CALLS = "/paramserver.pullpush.v1.ParameterService/Pull", "/paramserver.pullpush.v1.ParameterService/Push"
 
 #: Plain stubs and tools such as grpcurl may make these calls without naming a version of the protocol.
@@ -108,7 +108,8 @@ class Guard(grpc.aio.ServerInterceptor):
             }
             idle = {end for end in ends if (end.host, end.port) not in used}
             for end in idle & previously_idle:
-                warn_once(log, f"there are more than {max_connections // 2} connections, so idle ones are closed")
+                crowded = f"there are more than {max_connections // 2} connections, so idle ones are closed"
+                warn_once(log, f"{crowded}. If they belong to your workers, raise the server's `ulimit -Hn`")
                 disconnect(end)
 
     def _read_server_keys(self) -> None:
@@ -172,7 +173,7 @@ class Guard(grpc.aio.ServerInterceptor):
 
     def _admit(self, call: _Call) -> None:
         keys = self._server_keys
-        # The handshake may know of a key that is newer than the last check.
+        # The handshake may have accepted a key that was added after the last check.
         if call.method not in _PER_STEP_CALLS or (keys and signing_key(call.certificates, keys) is None):
             self._read_server_keys()
         self._check(call)

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import math
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
+import numpy as np
 import pytest
 
 import paramserver as ps
 from paramserver.pull_push import step_source
 from paramserver.pull_push.calls import Calls
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import NotReady
 from paramserver.wire.job.program import program_job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
-from tests.support.processes.servers import Servers
+from tests.support.processes.servers import Servers, start
+from tests.support.storage.file_size_limit import resource_limit
 from tests.support.workloads.counting import ONE, connect, count, in_thread
 
 
@@ -100,7 +103,56 @@ def test_a_waiting_worker_learns_that_a_restarted_server_has_lost_its_job(cluste
 
 
 @pytest.mark.ci
-def test_a_rank_with_rare_heartbeats_is_not_taken_for_silent(address: str) -> None:
+def test_a_rank_with_infrequent_heartbeats_is_not_considered_silent(address: str) -> None:
     """In this job, a worker may be silent for four seconds."""
     with connect(address, "rare", workers=400), pytest.raises(ps.RequestError, match="rank 0 is already taken"):
         connect(address, "rare", workers=400)
+
+
+@pytest.mark.long
+def test_a_worker_that_cannot_join_learns_that_its_job_has_ended(cluster: Cluster) -> None:
+    coordinator = Servers(cluster, 2).coordinator.address
+    worker = in_thread(count, f"{coordinator},127.0.0.1:{cluster.port()}", "cut-off")
+    with ps.Client(coordinator) as client:
+        until(client.jobs, "the job")
+        client.stop()
+    with pytest.raises(NotReady, match="the job has ended before it had parameters"):
+        worker.result(30)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("_no_log")
+def test_a_worker_that_waits_for_a_full_disk_learns_that_its_job_has_failed(cluster: Cluster) -> None:
+    control = start(cluster)
+    settings = {"workers": 2, "steps": 1, "mode": "async", "durability": "log", "learning_rate": 1e300}
+    pushes = []
+    with suppress(ps.JobFailed), ExitStack() as stack:
+        ranks = [stack.enter_context(connect(control.address, "full", rank=rank, **settings)) for rank in range(2)]
+        for server in ranks:
+            next(server.steps())
+        resource_limit(control.process.pid, 1)
+        # θ overflows, which fails the job after its last step.
+        pushes += [in_thread(server.push, {"w": np.full(2, 1e300)}) for server in ranks]
+        for push in pushes:
+            assert isinstance(push.exception(DEADLINE_S), ps.JobFailed)
+    assert len(pushes) == 2
+
+
+@pytest.mark.ci
+def test_the_calls_of_a_worker_follow_a_server_that_has_moved(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    first = start(cluster)
+    address_file = cluster.folder / "moving"
+    address_file.write_text(first.address)
+    with connect(f"@{address_file}", "moves", mode="async", steps=None, updates=100) as server:
+        steps = server.steps()
+        next(steps)
+        server.push(ONE)
+        next(steps)
+        first.process.terminate()
+        first.process.wait(DEADLINE_S)
+        address_file.write_text(start(cluster).address)
+        server.pull()
+        server.push(ONE)
+    assert "the server does not answer" not in caplog.text

@@ -128,7 +128,7 @@ def test_a_running_client_uses_the_new_key_of_its_user(cluster: Cluster, old_key
         assert client.status().state == "idle"
 
 
-#: The server looks at its key files only when a call makes it do so, and notes each time.
+#: The server reads its key files only during calls, and records each read.
 _NOTING_KEY_READS = (
     "from paramserver.server.rpc import guard; guard._KEY_CHECK_INTERVAL_S = 1e6; read = guard.accepted_keys; "
     "guard.accepted_keys = lambda: open('reads', 'ab', 0).write(b'x') and read()"

@@ -18,7 +18,7 @@ class Gradient:
     denominator: float | None = None
     #: The tensors are already in the buffer for the push, times `scale`. `arrays` holds only table rows.
     is_packed: bool = False
-    #: The table rows have been through `DistinctKeys.gather` already, and are known to be finite.
+    #: Whether `DistinctKeys.gather` has already merged the table rows, and they are known to be finite.
     is_gathered: bool = False
 
     @property

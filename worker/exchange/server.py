@@ -23,7 +23,7 @@ from paramserver.worker.exchange.stream import Stream
 
 log = logging.getLogger(__name__)
 
-#: A pull waits for rows once it has asked for more bytes than this. A server allows a much larger backlog.
+#: Maximum bytes of rows that are requested but not yet received, apart from one chunk. `PullRows` allows more.
 MAX_PENDING_ROW_BYTES = 32 << 20
 
 #: Seconds to wait after each failed attempt to send a buffer. A memory socket queues only a few hundred buffers.

@@ -26,7 +26,7 @@ ABANDON_TIMEOUT_S = 60.0
 #: After the end of a job, its workers have this many seconds to read the result before the next job may start.
 RESULT_READ_GRACE_S = 10.0
 
-#: A worker counts as silent after this many intervals of its heartbeats without a message.
+#: A worker counts as silent after this many heartbeat intervals without a message.
 SILENT_HEARTBEATS = 1.5
 
 _POLL_INTERVAL_S = 0.01

@@ -45,7 +45,7 @@ class GrowingColumn:
         """Make room for at least this many rows, plus 50% headroom."""
         if rows <= len(self.values):
             return
-        # Drop the view first: the memory cannot be resized while it refers to it.
+        # Drop the view first: the memory cannot be resized while the view exists.
         self.values = np.empty(0, self._dtype)
         capacity = math.ceil(rows * 1.5)
         pages = math.ceil(capacity * self._row_bytes / mmap.PAGESIZE)

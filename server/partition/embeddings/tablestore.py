@@ -266,7 +266,7 @@ def sum_by_key(parts: Sequence[tuple[Keys, Array]], dim: int, dtype: np.dtype[np
         # Adding 0 turns −0 into 0, here and below, so that the bits do not depend on the number of parts.
         return keys, values + dtype.type(0)
     all_keys = np.concatenate([np.empty(0, np.int64), *(keys for keys, _ in parts)])
-    # `return_index` makes the sort stable. It then detects the sorted runs, and only merges them.
+    # `return_index` selects a stable sort, which only has to merge the sorted runs.
     keys, firsts, places = np.unique(all_keys, return_index=True, return_inverse=True)
     is_repeat = np.ones(all_keys.size, bool)
     is_repeat[firsts] = False
@@ -275,7 +275,7 @@ def sum_by_key(parts: Sequence[tuple[Keys, Array]], dim: int, dtype: np.dtype[np
     for _, values in parts:
         part = slice(start, start + len(values))
         start = part.stop
-        # Add only the rows that an earlier part has too. The others are just moved.
+        # Add only the rows that also occur in an earlier part. The others are just moved.
         repeats = np.flatnonzero(is_repeat[part])
         sums = total.take(places[part][repeats], axis=0) + values.take(repeats, axis=0)
         put_rows(total, places[part], values)

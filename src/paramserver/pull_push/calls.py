@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: The same reason for waiting is logged again after this many seconds at the latest.
+#: Maximum number of seconds between log lines about the same wait.
 REMINDER_INTERVAL_S = 60.0
 
 #: The pause before a call is repeated.
@@ -57,7 +57,7 @@ class Calls:
         self._stub: Any = ProgramServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._control: Any = ControlServiceStub(self._channel)  # type: ignore[no-untyped-call]
 
-    def reconnect(self) -> None:
+    def _reconnect(self) -> None:
         """Replace the channel, so that the server's host name and the user's key are looked up again."""
         self.close()
         self._connect()
@@ -66,17 +66,18 @@ class Calls:
         """Close the channel."""
         self._channel.close()
 
-    def _locate(self) -> str:
+    def locate(self) -> str:
+        """Follow a server that has moved, and return its address."""
         with suppress(Unreachable):
             before = self.addresses
             self.addresses = addresses_of(self.server)
             if before != self.addresses:
-                self.reconnect()
+                self._reconnect()
         return self.addresses[0]
 
     def _call(self, attempt: Callable[[], T]) -> T:
         # These calls have no deadline, because the server may be writing a large snapshot. Pings notice a dead server.
-        return RetryPolicy(self._locate, self.timeout_s, reconnect=self.reconnect).call(lambda _left_s: attempt())
+        return RetryPolicy(self.locate, self.timeout_s, reconnect=self._reconnect).call(lambda _left_s: attempt())
 
     def retry(self, attempt: Callable[[], T], temporary: type[Exception]) -> T:
         """Retry `attempt` for up to `timeout_s` seconds while it raises a `temporary` error, and log why."""
@@ -111,10 +112,10 @@ class Calls:
         try:
             response: pb.PollProgramResponse = self._stub.PollProgram(request)
         except grpc.RpcError as failure:
-            error = from_rpc_error(failure, self._locate())
+            error = from_rpc_error(failure, self.locate())
             if not isinstance(error, Unreachable) and failure.code() is not grpc.StatusCode.CANCELLED:
                 raise error from None
-            self.reconnect()
+            self._reconnect()
             return None
         make_printable(response)
         return response

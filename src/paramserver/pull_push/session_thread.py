@@ -21,7 +21,7 @@ from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.program_session import Event, ProgramSession, Request, Step
 from paramserver.worker.reconnect import work
 
-#: How many intervals of heartbeats to wait for a rank that is in use before failing. By then, the server would have
+#: How many heartbeat intervals to wait for a rank that is in use before failing. By then, the server would have
 #: noticed an unresponsive holder.
 RANK_IN_USE_HEARTBEATS = 2
 

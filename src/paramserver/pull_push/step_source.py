@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 #: Seconds between attempts to get the result of a job that has ended.
 POLL_INTERVAL_S = 1.0
 
-#: A wait wakes up this often, to see whether the session has joined. On Windows, Ctrl-C needs that too.
+#: A wait wakes up this often, because on Windows, Ctrl-C does not interrupt it.
 _WAKE_INTERVAL_S = 1.0
 
 
@@ -35,8 +35,8 @@ class StepSource:
     Every wait also ends with the job. It raises `JobFailed` if the job fails, and the session's error if the session
     fails.
 
-    The stream reports everything that ends a wait. So that thousands of workers can wait, the server is called only to
-    get the result, or to learn what the job waits for when a line of the log is due.
+    The stream reports everything that ends a wait. The worker calls the server only to fetch the result, or to log why
+    it is waiting. Otherwise, the waiting workers of a large job would slow it down.
 
     Args:
         label: begins each line of the log, such as "job line, rank 0".
@@ -250,17 +250,15 @@ class StepSource:
 
     def _poll_due_at(self, began: float) -> float:
         """Return when to call the server, in a wait that began at `began`."""
-        if self._awaits_result:
-            return self._polled_at + POLL_INTERVAL_S
-        if not self._session.is_waiting:
-            # The session itself reports a server that it cannot join.
-            return math.inf
-        return self._log_due_at(began)
+        return self._polled_at + POLL_INTERVAL_S if self._awaits_result else self._log_due_at(began)
 
     def _log_due_at(self, began: float) -> float:
         return max(began + OUTAGE_LOG_DELAY_S, self._logged_at + self._log_pause_s)
 
     def _on_event(self, event: Event) -> None:
+        if isinstance(event, pb.JobStarted | pb.JobEnded):
+            # The session may have found the server at a new address.
+            self._calls.locate()
         match event:
             case Step():
                 if self._has_just_joined:
@@ -282,9 +280,6 @@ class StepSource:
             case pb.Notice():
                 self.warn(printable(event.text))
             case pb.JobStarted():
-                if self._last_pushes:
-                    # The session has connected again. The server may have moved, or have another key.
-                    self._calls.reconnect()
                 self._has_just_joined = True
                 self._awaits_result = False
                 self._rollback = event.rollback
@@ -348,7 +343,7 @@ class StepSource:
 
     def _poll(self, began: float) -> None:
         """Ask for the state of the job. Fetch its result if it has ended, and otherwise log a line if one is due."""
-        is_log_due = time.monotonic() >= self._log_due_at(began) and self._session.is_waiting
+        is_log_due = time.monotonic() >= self._log_due_at(began)
         progress = self._calls.poll(self._job_id, self.pushed_shards)
         self._polled_at = time.monotonic()
         if is_log_due:
@@ -366,7 +361,8 @@ class StepSource:
         if progress.state == pb.JOB_STATE_WAITING:
             # The job is back in the queue.
             self._awaits_result = False
-        if is_log_due:
+        # A session that cannot join logs its own reason. The call was still needed, since no stream reports the end.
+        if is_log_due and self._session.is_waiting:
             self.warn(f"waiting for {self._awaited(progress.reason)}")
 
     def _awaited(self, reason: str) -> str:

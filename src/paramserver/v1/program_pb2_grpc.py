@@ -69,7 +69,7 @@ class ProgramServiceServicer(object):
 
     def PollProgram(self, request, context):
         """Says what the job waits for, or how it has ended. It counts as ended only when its result is saved. An abandoned
-        job returns to the queue. Workers need not call this regularly, because their streams report every end of the job.
+        job returns to the queue. Workers need not call this regularly, because their streams report when the job ends.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

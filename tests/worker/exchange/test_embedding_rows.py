@@ -45,7 +45,7 @@ def test_gradients_of_one_key_are_summed_in_order_of_occurrence(
 
 @pytest.mark.parametrize("distinct", [3, 10_000, 10**9])
 @pytest.mark.parametrize("order", ["C", "F"])
-def test_many_gradients_have_the_bits_of_a_sum_in_float64_and_need_little_memory(distinct: int, order: str) -> None:
+def test_summed_gradients_match_a_float64_sum_exactly_and_need_little_memory(distinct: int, order: str) -> None:
     rng = np.random.default_rng(0)
     keys = rng.integers(distinct, size=20_000)
     gradient = np.array(

@@ -108,9 +108,9 @@ def ranks_may_leave(job: Job) -> bool:
 
 
 def heartbeat_interval_s(job: Job) -> float:
-    """Return how often a program's workers send a message at least. Silence shows that a worker may be gone.
+    """Return the longest interval between the messages of a program's worker. Silence shows that a worker may be gone.
 
-    Beyond a hundred workers, the interval grows, so that the heartbeats of all cost the server no more.
+    Beyond a hundred workers, the interval grows, so that the server's cost for all heartbeats stays the same.
     """
     return max(1.0, job.data.shards / 100)
 

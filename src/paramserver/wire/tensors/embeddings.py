@@ -311,8 +311,9 @@ def _uniform(words: Words, scale: float) -> Array:
     # 53 bits are exact in float64. numpy converts signed integers faster than unsigned ones.
     words >>= np.uint64(11)
     values = words.view(np.int64).astype(np.float64)
-    values -= 2.0**52
-    values *= scale * 2.0**-52
+    values *= 2.0**-52
+    values -= 1.0
+    values *= scale
     return values
 
 

@@ -36,7 +36,7 @@ _RECORDS_PER_KEY = 1 << 16
 _MIN_SEPARATE_BYTES = 1 << 17
 
 _NO_BYTES = memoryview(b"")
-#: Memory for records. A connection has some only while a record is under way, so that an idle one costs little.
+#: Buffers for records. A connection borrows one only while a record is in transit, so an idle connection has none.
 _spare_records: deque[memoryview] = deque(maxlen=16)
 
 
@@ -131,7 +131,7 @@ class EncryptedConnection(Connection):
             self._decrypted = out
         count = min(len(buffer), len(self._decrypted))
         buffer[:count] = self._decrypted[:count]
-        # Even an empty slice would keep the memory.
+        # Even an empty slice would keep the buffer alive.
         self._decrypted = self._decrypted[count:] or _NO_BYTES
         return count
 
