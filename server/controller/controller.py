@@ -558,11 +558,12 @@ class Controller:
                 session.send(encode(pb.TrainResponse(notice=notice)))
 
     def announce_end(self, session: Session) -> None:
-        """Tell a worker how the job has ended, once the final θ is durable. A failure promises nothing about θ."""
+        """Tell a worker how the job has ended, once the final θ is durable."""
         if self.includes(session) and not session.is_refused:
-            session.wal = self.wal
-            phase = self.engine.phase
-            delivery.send_end(session, self.job_id, phase, self.engine.reason, durable=phase != "failed")
+            # A program that has failed gets no θ, so its workers need not wait for a disk that may be full.
+            is_urgent = self.job.program is not None and self.engine.phase == "failed"
+            session.wal = None if is_urgent else self.wal
+            delivery.send_end(session, self.job_id, self.engine.phase, self.engine.reason, durable=True)
 
     def on_process_report(self, report: pb.ReportRequest, answer: pb.ReportResponse) -> None:
         """Note a worker that has yet to join, or restart a process that hangs. The report may be about another job."""

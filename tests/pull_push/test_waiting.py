@@ -131,8 +131,13 @@ def test_a_worker_that_waits_for_a_full_disk_learns_that_its_job_has_failed(clus
         for server in ranks:
             next(server.steps())
         resource_limit(control.process.pid, 1)
-        # θ overflows, which fails the job after its last step.
-        pushes += [in_thread(server.push, {"w": np.full(2, 1e300)}) for server in ranks]
+        huge = {"w": np.full(2, 1e300)}
+        pushes.append(in_thread(ranks[0].push, huge))
+        until(
+            lambda: any("waits for the disk" in wait.reason for wait in control.status().waiting_for), "the full disk"
+        )
+        # θ has overflowed, which fails the job after its last step.
+        pushes.append(in_thread(ranks[1].push, huge))
         for push in pushes:
             assert isinstance(push.exception(DEADLINE_S), ps.JobFailed)
     assert len(pushes) == 2

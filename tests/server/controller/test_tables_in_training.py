@@ -23,7 +23,7 @@ from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import Table, initial_rows
 from paramserver.wire.transport.features import PROTOCOL
-from paramserver.wire.transport.framing import decode_server_message
+from paramserver.wire.transport.framing import decode_server_message, decode_worker_message, whole
 from paramserver.worker.compute import GradientComputation
 from paramserver.worker.exchange.chunks import block_slices
 from tests.support.server.in_process import Training, at_once
@@ -178,13 +178,16 @@ def test_duplicate_messages_change_nothing(mode: str, monkeypatch: pytest.Monkey
     """Every message about rows, and every answer, arrives twice."""
     job = make_job("TwoTables", train={"mode": mode})
     expected = Training(job, access=Access.unrestricted()).finish(at_once)
-    send, receive = LocalStream.send, LocalStream.receive
+    send_all, receive = LocalStream.send_all, LocalStream.receive
     again: list[Any] = []
+    repeated = set()
 
-    async def send_twice(pipe: LocalStream, message: Any, payload: Any = None) -> None:
-        await send(pipe, message, payload)
-        if message.WhichOneof("kind") in ("pull_rows", "push_rows"):
-            await send(pipe, message, payload)
+    async def send_twice(pipe: LocalStream, messages: Any) -> None:
+        for message in messages:
+            await send_all(pipe, [message])
+            if (kind := decode_worker_message(whole(message))[0].WhichOneof("kind")) in ("pull_rows", "push_rows"):
+                repeated.add(kind)
+                await send_all(pipe, [message])
 
     async def receive_twice(pipe: LocalStream) -> Any:
         if again:
@@ -200,11 +203,25 @@ def test_duplicate_messages_change_nothing(mode: str, monkeypatch: pytest.Monkey
             again.append((copy, received[1]))
         return received
 
-    monkeypatch.setattr(LocalStream, "send", send_twice)
+    monkeypatch.setattr(LocalStream, "send_all", send_twice)
     monkeypatch.setattr(LocalStream, "receive", receive_twice)
     found = Training(job, access=Access.unrestricted()).finish(at_once)
+    assert repeated == {"pull_rows", "push_rows"}
     assert tables(found) == tables(expected)
     assert not refusals(found)
+
+
+def test_a_model_cannot_change_the_rows_that_it_gets(monkeypatch: pytest.MonkeyPatch) -> None:
+    are_writable = set()
+    compute = sparse_tasks.LogisticRows.loss_and_grad
+
+    def note(model: Any, params: Any, batch: Any) -> Any:
+        are_writable.add(params["w"].flags.writeable)
+        return compute(model, params, batch)
+
+    monkeypatch.setattr(sparse_tasks.LogisticRows, "loss_and_grad", note)
+    Training(make_job(), access=Access.unrestricted()).finish(at_once)
+    assert are_writable == {False}
 
 
 def test_a_worker_continues_if_its_step_is_recalled_while_it_pulls_rows() -> None:
