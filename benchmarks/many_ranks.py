@@ -2,7 +2,7 @@
 
 The ranks are threads of a few processes. Each calls `ps.connect`, and has its own encrypted connection, as it would on
 another machine. θ has 1,000 values, and the ranks compute nothing. The benchmark fails if θ ends up wrong, or if a rank
-warns of anything but waiting for the others. It needs Linux.
+logs an unexpected warning. It needs Linux.
 """
 
 from __future__ import annotations
@@ -40,6 +40,9 @@ STEPS = 20
 #: How long the ranks stay idle, so that the cost of their connections can be measured.
 IDLE_S = 5.0
 TIMEOUT_S = 600.0
+
+#: These warnings are true: ranks wait for each other, and in async, some finish long before the others.
+EXPECTED_WARNINGS = ": waiting for ", "so the others train alone"
 
 
 class Cost(NamedTuple):
@@ -93,7 +96,7 @@ def run_ranks(address: str, mode: str, ranks: range, workers: int, driver: Conne
     with ThreadPoolExecutor(len(ranks)) as threads:
         faults = [fault for found in threads.map(run, ranks) for fault in found]
     lines = (record.getMessage() for record in warnings.buffer)
-    driver.send(faults + [line for line in lines if ": waiting for " not in line])
+    driver.send(faults + [line for line in lines if not any(text in line for text in EXPECTED_WARNINGS)])
 
 
 def measure(workers: int, mode: str, processes: int = 8, shares_memory: bool = False) -> Cost:
