@@ -9,12 +9,13 @@ from fnmatch import fnmatchcase
 from glob import glob, has_magic
 from itertools import takewhile
 from pathlib import Path, PurePath, PurePosixPath
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 from pyarrow import fs
 
 from paramserver.models.files.data_file import DataFile
+from paramserver.models.files.folders import data_paths, expand_matches, has_unwanted_marker, is_selected
 from paramserver.models.loading.access import Access
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.file_names import is_url, path_in_url
@@ -22,25 +23,59 @@ from paramserver.wire.job.file_names import is_url, path_in_url
 #: Marks a folder of arrays that paramserver has written, whose files are not numbered parts.
 DESCRIPTION = "paramserver-table.json"
 
-#: What may differ between the paths of one table's files: partition values, Spark's and Hive's suffixes, ids, numbers.
-_VARIABLE_TEXT = re.compile(r"=[^/]*|(?<=part-)\d{5}-[^/]*|_copy_\d+|(?<![^\W_])[0-9a-f]+(?![^\W_])|\d+")
-#: The folders in which these table formats record which of their files are current.
-_TRANSACTION_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
 _S3_ADVICE = " (check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT_URL on this machine)"
 
 
+class Listing(NamedTuple):
+    """What a name stands for."""
+
+    files: list[DataFile]
+    #: Whether the name is that of a folder, and not of a file or a pattern.
+    is_folder: bool = False
+    #: The folders without data that a pattern matches, from its first wildcard on.
+    empty_folders: Sequence[PurePath] = ()
+
+
 def list_data(name: str, access: Access) -> list[DataFile]:
-    """Return the files behind a name, in the same order on every system; [] if nothing has this name.
+    """Return the files behind a name, see `find_data`."""
+    return find_data(name, access).files
+
+
+def find_data(name: str, access: Access) -> Listing:
+    """List the files behind a name, in the same order on every system. There are none if nothing has this name.
+
+    A pattern stands for the files that it matches, and for all files in the folders that it matches.
 
     Raises:
-        DataError: if the job may not read them, they cannot be listed, or a folder is not one table.
+        DataError: if the job may not read them, they cannot be listed, or there are only empty folders.
     """
     try:
-        files = _remote_files(name, access) if is_remote(name) else _local_files(local_path(name, access), access)
+        listing = _list_remote(name, access) if is_remote(name) else _list_local(local_path(name, access), access)
     except OSError as error:
         advice = _S3_ADVICE if name.startswith("s3://") else ""
         raise DataError(f"{display_name(name, access)}: cannot be read: {error.strerror or error}{advice}") from None
-    return sorted(files, key=lambda file: file.parts)
+    if listing.is_folder and not listing.files:
+        raise DataError(f"{display_name(name, access)}: not a file, but an empty folder")
+    if listing.empty_folders and not listing.files:
+        example = listing.empty_folders[0].as_posix()
+        raise DataError(f"{display_name(name, access)}: the pattern matches only empty folders, such as {example}")
+    return listing._replace(files=sorted(listing.files, key=lambda file: file.parts))
+
+
+def belongs_to_data(file: Path, name: str, access: Access) -> bool:
+    """Return whether a file is among those behind a name, or would be once it is written."""
+    if is_remote(name):
+        return False
+    if file.exists() and any(file.samefile(each.path) for each in list_data(name, access)):
+        return True
+    path = local_path(name, access)
+    root = path if path.exists() else Path(*_before_wildcard(path))
+    location = file.parent.resolve() / file.name
+    if not root.is_dir() or not location.is_relative_to(root.resolve()):
+        return False
+    relative = location.relative_to(root.resolve())
+    pattern = path.relative_to(root).parts
+    return is_selected(relative.parts, pattern) and not has_unwanted_marker(relative, pattern)
 
 
 def is_remote(name: str) -> bool:
@@ -74,32 +109,46 @@ def file_system(url: str) -> tuple[Any, str]:
     return system, path
 
 
-def _local_files(path: Path, access: Access) -> list[DataFile]:
+def _list_local(path: Path, access: Access) -> Listing:
     # pyarrow's listing is not used here, because it follows links out of the folder and skips broken ones silently.
     if path.is_file():
-        return [DataFile.local(path, (path.name,))]
-    if path.is_dir():
-        root = path
-        inside = _parts_of_folder(str(path), [each.relative_to(root) for each in _walk(path)])
-    elif has_magic(str(path)):
-        root = Path(*_before_wildcard(path))
-        matches = {file for match in map(Path, glob(str(path), recursive=True)) for file in _files_of_match(match)}
-        inside = _without_markers([each.relative_to(root) for each in matches], path.relative_to(root))
+        return Listing([DataFile.local(path, (path.name,))])
+    is_folder = path.is_dir()
+    if not is_folder and not has_magic(str(path)):
+        return Listing([])
+    root = path if is_folder else Path(*_before_wildcard(path))
+
+    def data_in(relative: PurePath) -> list[PurePath]:
+        folder = root / relative
+        # A folder may be a link that leads out of the allowed folders.
+        access.data_path(str(folder.absolute()))
+        return data_paths(str(folder), [each.relative_to(folder) for each in _walk(folder)])
+
+    empty_folders: list[PurePath] = []
+    if is_folder:
+        inside = data_in(PurePath())
     else:
-        return []
+        matches = {Path(match).relative_to(root) for match in glob(str(path), recursive=True)}
+        folders = {match for match in matches if (root / match).is_dir()}
+        selected, empty_folders = expand_matches(path.relative_to(root), matches - folders, folders, data_in)
+        inside = _without_aliases(root, selected)
     for relative in inside:
         # Check each file, because it may be a link that leads out of the allowed folders.
         if not access.data_path(str((root / relative).absolute())).is_file():
             raise DataError(f"{root / relative}: a broken link, or a link to a folder; a file is expected")
-    return [DataFile.local(root / relative, relative.parts) for relative in inside]
+    return Listing([DataFile.local(root / relative, relative.parts) for relative in inside], is_folder, empty_folders)
 
 
-def _files_of_match(path: Path) -> Iterator[Path]:
-    """Yield a file that matches a pattern, or the files of a matching partition, as for `logs/day=2024-01-*`."""
-    if not path.is_dir():
-        yield path
-    elif "=" in path.name:
-        yield from _walk(path)
+def _without_aliases(root: Path, paths: set[PurePath]) -> list[PurePath]:
+    """Keep one path for each file that a link to a folder, such as `latest`, repeats. Prefer the one without a link."""
+    real_root = root.resolve()
+    real_folders = {folder: (root / folder).resolve() for folder in {path.parent for path in paths}}
+    by_location: dict[Path, PurePath] = {}
+    for path in sorted(paths):
+        location = real_folders[path.parent] / path.name
+        if location not in by_location or location == real_root / path:
+            by_location[location] = path
+    return [*by_location.values()]
 
 
 def _walk(folder: Path) -> Iterator[Path]:
@@ -114,7 +163,7 @@ def _walk(folder: Path) -> Iterator[Path]:
         yield from (inside / each for each in folders if (inside / each).is_symlink())
 
 
-def _remote_files(url: str, access: Access) -> list[DataFile]:
+def _list_remote(url: str, access: Access) -> Listing:
     access.check_data_url(url)
     system, text = file_system(url)
     scheme = url.partition(":")[0]
@@ -122,70 +171,43 @@ def _remote_files(url: str, access: Access) -> list[DataFile]:
     root = PurePosixPath(*_before_wildcard(path))
     root_info = system.get_file_info(str(root))
     if root_info.is_file and root == path:
-        return [DataFile.remote(system, scheme, root_info, (path.name,))]
+        return Listing([DataFile.remote(system, scheme, root_info, (path.name,))])
     if root_info.type != fs.FileType.Directory:
-        return []
+        return Listing([])
     pattern = path.relative_to(root)
+    #: pyarrow's `FileInfo` for everything that has been listed, by its path below the root.
     infos: dict[PurePath, Any] = {
-        PurePosixPath(info.path).relative_to(root): info for info in _remote_matches(system, str(root), pattern.parts)
+        PurePosixPath(info.path).relative_to(root): info for info in _remote_matches(system, root_info, pattern.parts)
     }
-    if pattern.parts:
-        inside = _without_markers([*infos], pattern)
-    else:
-        inside = _parts_of_folder(display_name(url, access), [*infos])
-    return [DataFile.remote(system, scheme, infos[relative], relative.parts) for relative in inside]
+
+    def data_in(relative: PurePath) -> list[PurePath]:
+        folder = root / relative
+        listed = system.get_file_info(fs.FileSelector(str(folder), recursive=True))
+        files = {PurePosixPath(info.path).relative_to(folder): info for info in listed if info.is_file}
+        infos.update({relative / each: info for each, info in files.items()})
+        return data_paths(display_name(f"{scheme}://{folder}", access), files)
+
+    folders = {relative for relative, info in infos.items() if not info.is_file}
+    inside, empty_folders = expand_matches(pattern, infos.keys() - folders, folders, data_in)
+    files = [DataFile.remote(system, scheme, infos[relative], relative.parts) for relative in inside]
+    return Listing(files, not pattern.parts, empty_folders)
 
 
-def _remote_matches(system: Any, folder: str, pattern: Sequence[str]) -> Iterator[Any]:
-    """Yield pyarrow's `FileInfo` for the files in a folder that match a pattern, given by level; all if it is empty."""
-    if not pattern:
-        yield from (info for info in system.get_file_info(fs.FileSelector(folder, recursive=True)) if info.is_file)
+def _remote_matches(system: Any, start: Any, pattern: Sequence[str]) -> Iterator[Any]:
+    """Yield the files and folders from `start` on that match a pattern, given by level. All are pyarrow `FileInfo`s."""
+    if not pattern or (not start.is_file and [*pattern] == ["**"]):
+        yield start
+        return
+    if start.is_file:
         return
     wanted, *rest = pattern
     if wanted == "**":
-        yield from _remote_matches(system, folder, rest)
+        yield from _remote_matches(system, start, rest)
         rest = [*pattern]
-    for info in system.get_file_info(fs.FileSelector(folder)):
-        if not fnmatchcase(info.base_name, wanted):
-            continue
-        if info.is_file and not rest:
-            yield info
-        elif not info.is_file and (rest or "=" in info.base_name):
-            yield from _remote_matches(system, info.path, rest)
+    for info in system.get_file_info(fs.FileSelector(start.path)):
+        if fnmatchcase(info.base_name, wanted):
+            yield from _remote_matches(system, info, rest)
 
 
 def _before_wildcard(path: PurePath) -> Iterator[str]:
     return takewhile(lambda part: not has_magic(part), path.parts)
-
-
-def _without_markers(paths: Sequence[PurePath], pattern: PurePath) -> list[PurePath]:
-    """Leave out what holds no data, such as `_SUCCESS` and `_temporary/`, unless the pattern asks for such names."""
-    if any(map(_is_marker, pattern.parts)):
-        return [*paths]
-    return [path for path in paths if not any(map(_is_marker, path.parts))]
-
-
-def _is_marker(name: str) -> bool:
-    is_partition = "=" in name
-    return name.startswith(".") or (name.startswith("_") and not is_partition) or name.endswith("_$folder$")
-
-
-def _parts_of_folder(folder: str, paths: Sequence[PurePath]) -> list[PurePath]:
-    """Return those of a folder's relative paths that hold data, and check that they are one table."""
-    for log in sorted({path.parts[0] for path in paths} & _TRANSACTION_LOGS.keys()):
-        raise DataError(
-            f"{folder} is a {_TRANSACTION_LOGS[log]} table, whose files may include deleted and outdated rows: export "
-            "it to a folder of plain Parquet files"
-        )
-    parts = _without_markers(paths, PurePath())
-    if not parts:
-        raise DataError(f"{folder}: not a file, but an empty folder")
-    names = sorted(path.as_posix() for path in parts)
-    if DESCRIPTION not in names and len({_VARIABLE_TEXT.sub("", name) for name in names}) > 1:
-        first = PurePosixPath(names[0])
-        pattern = "/".join("*" for _ in first.parts) + first.suffix
-        raise DataError(
-            f"{folder}: the files of this folder are not numbered parts of one table: {', '.join(names[:5])}. Use a "
-            f"file, or a pattern such as {folder}/{pattern}"
-        )
-    return parts

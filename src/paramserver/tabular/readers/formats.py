@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -13,7 +14,8 @@ from numpy.typing import NDArray
 from paramserver.models.examples import call_source
 from paramserver.models.files import cache
 from paramserver.models.files.data_file import DataFile, are_large, spread
-from paramserver.models.files.locations import DESCRIPTION, display_name, list_data
+from paramserver.models.files.folders import unlike_names
+from paramserver.models.files.locations import DESCRIPTION, Listing, display_name, find_data, list_data
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.error_text import is_redacting, safe_error_text
@@ -25,8 +27,9 @@ from paramserver.tabular.readers.builtin import open_builtin
 from paramserver.tabular.readers.memory import as_source
 from paramserver.tabular.readers.npy_folder import open_saved
 from paramserver.tabular.readers.tables.arrow_files import ArrowTable
+from paramserver.tabular.readers.tables.column_table import ColumnTable
 from paramserver.tabular.readers.tables.csv_file import CsvTable
-from paramserver.tabular.readers.tables.file_table import FileTable
+from paramserver.tabular.readers.tables.file_table import FileTable, empty_notes
 from paramserver.tabular.readers.tables.streams import open_content
 from paramserver.tabular.readers.tables.svmlight_file import SvmlightTable
 from paramserver.tabular.readers.unsupported import unsupported
@@ -50,7 +53,7 @@ BINARY = rb"(?!\xff\xfe|\xfe\xff)(?s:.*)\0\0"
 OPENING_BYTES = 4096
 COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
 #: The formats whose tables may have several files.
-TABLES: dict[str, Callable[[str, list[DataFile], ColumnChoice], FileTable]] = {
+TABLES: dict[str, Callable[[str, list[DataFile], ColumnChoice, Sequence[str]], FileTable]] = {
     "csv": CsvTable,
     "arrow": ArrowTable,
     "svmlight": SvmlightTable,
@@ -77,6 +80,10 @@ class DataReader:
         self._data = _find(source, access, ColumnChoice(label=label, **choice))
         #: Whether parsing all rows takes long.
         self.is_large_table = isinstance(self._data, FileTable) and self._data.is_large
+        #: What the user should check about the list of files.
+        self.notes = self._data.notes if isinstance(self._data, FileTable) else ()
+        #: The files, if they have named columns.
+        self.column_table = self._data if isinstance(self._data, ColumnTable) else None
 
     def open_all(self) -> Source:
         """Return all rows. Those of a large table are memory-mapped."""
@@ -149,8 +156,9 @@ def _find(source: str, access: Access, choice: ColumnChoice) -> Source | FileTab
         return as_source(source.removeprefix(session_objects.PREFIX), access.objects[source], choice)
     if source.startswith("builtin:"):
         return open_builtin(source, choice)
-    if files := list_data(source, access):
-        return _open_files(display_name(source, access), files, access, choice)
+    listing = find_data(source, access)
+    if listing.files:
+        return _open_files(display_name(source, access), listing, access, choice)
     if is_url(source) or not is_custom(source):
         raise DataError(f"{display_name(source, access)}: no such data file")
     function = load_object(source, access, DataError)
@@ -159,16 +167,42 @@ def _find(source: str, access: Access, choice: ColumnChoice) -> Source | FileTab
     return as_source(repr(source), call_source(source, function), choice)
 
 
-def _open_files(name: str, files: list[DataFile], access: Access, choice: ColumnChoice) -> Source | FileTable:
+def _open_files(name: str, listing: Listing, access: Access, choice: ColumnChoice) -> Source | FileTable:
+    files = listing.files
     kind = _format_of(name, files)
     if kind == "svmlight" and (choice.hash or choice.features or choice.ignore or choice.weight):
         raise DataError(f"{name}: hash, features, ignore and weight name columns, but svmlight files have none")
     if kind in TABLES:
-        return TABLES[kind](name, files, choice)
+        return TABLES[kind](name, files, choice, _check_listing(name, listing, kind))
     path = Path(files[0].location) if files[0].system is None else _download(name, files) / files[0].name
     if kind == "saved":
         return open_saved(Path(name).name, path.parent, choice)
     return open_npy(path, access, choice) if kind == "npy" else open_npz(path, choice)
+
+
+def _check_listing(name: str, listing: Listing, kind: str) -> list[str]:
+    """Return notes on files that may not belong to the table, and on folders that may lack their files.
+
+    Raises:
+        DataError: if the text files of a folder are not numbered parts.
+    """
+    paths = [file.relative_path for file in listing.files]
+    unlike = unlike_names(paths) if listing.is_folder else ""
+    if unlike and kind != "arrow":
+        suffixes = {Path(file.parts[0]).suffix for file in listing.files}
+        pattern = f"{glob.escape(name)}/*{suffixes.pop() if len(suffixes) == 1 else ''}"
+        raise DataError(
+            f"{name}: the files of this folder are not numbered parts of one table: {unlike}. Name one file, or read "
+            f"them all with a pattern such as {pattern}"
+        )
+    notes = []
+    if unlike:
+        notes.append(
+            f"{Path(name).name}: all files of this folder are read as one table, although they are not numbered parts: "
+            f"{unlike}. If some do not belong to it, name a file or a pattern instead"
+        )
+    notes += empty_notes(name, [f"{folder.as_posix()}/" for folder in listing.empty_folders])
+    return notes
 
 
 def _download(url: str, files: Sequence[DataFile]) -> Path:
@@ -195,7 +229,8 @@ def _format_of(name: str, files: list[DataFile]) -> str:
     if len(files) > 1 and (len(kinds) > 1 or kinds[0] not in TABLES):
         formats = " and ".join(f"{kind} ({examples[kind].relative_path})" for kind in kinds)
         raise DataError(
-            f"{name}: the files of one table must all be csv, all Parquet or Feather, or all svmlight; found {formats}"
+            f"{name}: the files of one table must all be csv, all Parquet or Feather, or all svmlight; found "
+            f"{formats}. Use a pattern that matches only the files of the table"
         )
     return kinds[0]
 

@@ -29,6 +29,7 @@ from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema import DataSection, HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.source_version import sketch, sums_of
+from paramserver.worker import user_warnings
 from paramserver.worker.data.row_digests import Digests, digests_of, value_hashes
 from paramserver.worker.data.row_sketch import sample_size, spread_rows
 
@@ -84,6 +85,8 @@ class TableDataset:
         reader = self._reader
         if name := job.data.file_of(key):
             reader = DataReader(name, held_out_label(job, key), self._access, **known_columns(job, stats))
+            # The user does not see the log of a worker.
+            user_warnings.add(reader.notes)
         return HeldOutTable(job, key, reader, self._encoding_of(stats, moments), self._model)
 
     def _encoding_of(self, stats: pb.DatasetStats, moments: Moments | None) -> Encoding:

@@ -1,6 +1,9 @@
 import numpy as np
+import pandas as pd
 import pytest
 
+import paramserver as ps
+from paramserver.models.files import data_file
 from paramserver.models.loading.access import Access
 from paramserver.tabular.readers.formats import open_source
 from paramserver.wire.errors import DataError
@@ -34,6 +37,60 @@ def test_a_folder_of_other_files_is_refused(parts):
         DataError, match=r"not numbered parts of one table: part-0\.csv.*a pattern such as .*parts/\*\.csv"
     ):
         open_source("parts", access=Access.unrestricted(parts.parent))
+
+
+def test_the_advised_pattern_loses_no_file(parts):
+    (parts / "march").mkdir()
+    (parts / "march/part-0.csv").write_text("a,b,y\n1,2,3\n")
+    (parts / "april.tsv").write_text("a\tb\ty\n1\t2\t3\n")
+    with pytest.raises(DataError, match="not numbered parts") as error:
+        open_source(str(parts))
+    assert open_source(str(error.value).rpartition(" such as ")[2]).rows == 7
+
+
+def write_parquet(folder, names):
+    folder.mkdir()
+    for name in names:
+        pd.DataFrame({"x": np.arange(10.0), "y": np.arange(10.0)}).to_parquet(folder / f"{name}.parquet")
+    return str(folder)
+
+
+def test_a_stray_parquet_file_is_named_among_many_parts(tmp_path):
+    folder = write_parquet(tmp_path / "data", [*(f"part-{number}" for number in range(8)), "test"])
+    source = open_source(folder)
+    (note,) = source.notes
+    assert source.rows == 90
+    assert "part-3.parquet, test.parquet and 4 more" in note
+    assert not open_source(f"{folder}/*").notes
+
+
+@pytest.mark.parametrize(("is_large", "workers"), [(False, 0), (True, 0), (False, 2)])
+def test_the_user_is_warned_of_parquet_files_with_unlike_names(tmp_path, monkeypatch, caplog, is_large, workers):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    if is_large:
+        monkeypatch.setattr(data_file, "LARGE_BYTES", 1)
+    # A warning is logged once in a process, so each test needs other names.
+    uses = "source", "validation", "test", "new"
+    folders = {use: write_parquet(tmp_path / f"{use}-{is_large}-{workers}", ["jan", "feb"]) for use in uses}
+    held_out = {"validation": folders["validation"], "test": folders["test"]}
+    result = ps.train("linear_regression", folders["source"], workers=workers, run=False, **held_out)
+    assert result.data.rows == len(result.predict(folders["new"])) == 20
+    assert any(note.startswith("source-") and "feb.parquet, jan.parquet" in note for note in result.data.notes)
+    for use in uses:
+        assert f"{use}-{is_large}-{workers}: all files of this folder are read as one table" in caplog.text
+
+
+def test_an_empty_folder_that_a_pattern_matches_is_named(parts):
+    (parts / "part-3.csv").mkdir()
+    (parts / "part-3.csv/_SUCCESS").touch()
+    assert open_source(f"{parts}/*.csv").notes == ("*.csv: part-3.csv/ is empty. Check that no rows are missing",)
+
+
+def test_partitions_inside_a_matching_folder_become_columns(tmp_path):
+    for month, day in ((1, 5), (2, 7)):
+        (tmp_path / f"2026-0{month}/day={day}").mkdir(parents=True)
+        (tmp_path / f"2026-0{month}/day={day}/part-0.csv").write_text(f"a,y\n0.5,{month}\n")
+    assert cells(open_source(f"{tmp_path}/2026-*")) == ([[0.5, 0.5], [5, 7]], [1, 2])
 
 
 def test_incompatible_parts_are_refused(parts):

@@ -60,11 +60,13 @@ class FileTable(ABC):
         name: the file, folder, pattern or URL, for messages.
         files: its files.
         choice: what to read.
+        notes: what the user should check about the list of files.
     """
 
-    def __init__(self, name: str, files: list[DataFile], choice: ColumnChoice) -> None:
+    def __init__(self, name: str, files: list[DataFile], choice: ColumnChoice, notes: Sequence[str] = ()) -> None:
         self.name = name
         self.choice = choice
+        self.notes = tuple(notes)
         self.is_large = are_large(files)
         self.files = [file for file in files if file.size] or files[:1]
         self._empty_files = [file for file in files if not file.size]
@@ -106,7 +108,7 @@ class FileTable(ABC):
                 yield source
             if is_empty:
                 empty_files.append(file)
-        for note in self._empty_file_notes(empty_files):
+        for note in self.notes + self._empty_file_notes(empty_files):
             warn_once(log, note)
 
     @abstractmethod
@@ -131,10 +133,10 @@ class FileTable(ABC):
             with suppress(ParseAgain):
                 source = self._cached(pieces, parser, part) if self.is_large else self._in_memory(pieces, parser)
         source.place = parser.place
-        source.notes += self._empty_file_notes(self._empty_files)
+        source.notes += self.notes + self._empty_file_notes(self._empty_files)
         if self.choice.known is not None:
             # Only the notes on training data reach the user through the statistics.
-            for note in self._empty_file_notes([*self._empty_files, *parser.empty_files]):
+            for note in self.notes + self._empty_file_notes([*self._empty_files, *parser.empty_files]):
                 warn_once(log, note)
         self._last_opened = pieces, source
         return source
@@ -186,14 +188,18 @@ class FileTable(ABC):
         return source
 
     def _empty_file_notes(self, files: Sequence[DataFile]) -> tuple[str, ...]:
-        """Name the files without rows. Spark writes such files, but so does an export that has failed."""
-        if not files:
-            return ()
-        names = ", ".join(file.relative_path for file in files[:3])
-        if len(files) > 3:
-            names += f" and {len(files) - 3} more"
-        verb = "is" if len(files) == 1 else "are"
-        return (f"{Path(self.name).name}: {names} {verb} empty. Check that no rows are missing",)
+        return empty_notes(self.name, [file.relative_path for file in files])
+
+
+def empty_notes(table: str, paths: Sequence[str]) -> tuple[str, ...]:
+    """Name the files or folders without rows. Spark writes such files, but so does an export that has failed."""
+    if not paths:
+        return ()
+    names = ", ".join(paths[:3])
+    if len(paths) > 3:
+        names += f" and {len(paths) - 3} more"
+    verb = "is" if len(paths) == 1 else "are"
+    return (f"{Path(table).name}: {names} {verb} empty. Check that no rows are missing",)
 
 
 def _blocks(pieces: Sequence[Piece], parser: Parser) -> Generator[Rows]:
