@@ -79,6 +79,15 @@ def test_the_arrow_type_decides_the_kind_of_a_column(write: Write, name: str) ->
     assert source.label_type == "integer"
 
 
+@pytest.mark.parametrize("store_schema", [False, True])
+def test_sparks_timestamps_keep_their_year(tmp_path: Path, store_schema: bool) -> None:
+    days = np.array(["0001-01-01", "2026-03-01", "9999-12-31"], "datetime64[D]")
+    table = pa.table({"until": days.astype("datetime64[us]"), "y": [0, 1, 2]})
+    path = tmp_path / "data.parquet"
+    parquet.write_table(table, path, use_deprecated_int96_timestamps=True, store_schema=store_schema)
+    assert cells(open_source(str(path)))[0] == [days.astype(int).tolist()]
+
+
 def test_integer_labels_stay_classes_if_one_is_missing(write: Write) -> None:
     source = open_source(write({"a": [1, 2, 3], "y": [0, None, 2]}), allow_missing=True)
     assert cells(source) == ([[1, 2, 3]], [0, None, 2])

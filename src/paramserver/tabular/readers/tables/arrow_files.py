@@ -24,6 +24,8 @@ BLOCK_ROWS = 1 << 16
 BLOCK_CELLS = 1 << 21
 #: The read buffers of all columns of a Parquet file together. Without buffers, pyarrow reads a whole row group at once.
 _BUFFER_BYTES = 1 << 25
+#: The unit for Spark's INT96 timestamps. pyarrow's default, nanoseconds, turns the year 9999 into 1816.
+_INT96_UNIT = "us"
 
 
 class ArrowTable(ColumnTable):
@@ -52,7 +54,7 @@ class ArrowFile(TableFile):
                 self._schema = reader.schema
                 self.is_empty = not reader.num_record_batches
             else:
-                reader = parquet.ParquetFile(content)
+                reader = parquet.ParquetFile(content, coerce_int96_timestamp_unit=_INT96_UNIT)
                 self._schema = reader.schema_arrow
                 self._metadata = reader.metadata
                 ranges = _row_ranges(reader.metadata)
@@ -129,6 +131,7 @@ class ArrowFile(TableFile):
                 metadata=self._metadata,
                 buffer_size=_BUFFER_BYTES // max(8, len(fields)),
                 pre_buffer=False,
+                coerce_int96_timestamp_unit=_INT96_UNIT,
                 page_checksum_verification=True,
             )
             # Threads hide the latency of an object store. For a disk, they would only cost memory.
