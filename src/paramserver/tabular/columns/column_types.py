@@ -79,8 +79,10 @@ class ColumnConverter:
         """Return the categories of a column as an Arrow array of text, without giving them codes.
 
         Raises:
-            DataError: if they are floats that are too large to hold all digits of an id.
+            DataError: if their type cannot be used, or they are floats that are too large to hold all digits of an id.
         """
+        if kind_of(cells.type) is None:
+            raise self._unusable_type_error(cells.type, is_hashed=True)
         if pa.types.is_float64(cells.type) and (pc.max(pc.abs(cells)).as_py() or 0) > 2**53:
             raise DataError(
                 f"{self._origin}: column {self.name!r} holds floats above 2**53, so different ids may have been "
@@ -134,11 +136,7 @@ class ColumnConverter:
     def _convert(self, cells: Any, place: Callable[[int], str]) -> Any:
         """Convert cells to a type that fits the column's kind."""
         if kind_of(cells.type) is None:
-            way = "decode" if pa.types.is_binary(cells.type) else "convert"
-            raise DataError(
-                f"{self._origin}: column {self.name!r} holds {cells.type}; numbers, dates or text are expected: "
-                f"{way} it first, or leave it out: ignore = [{self.name!r}]"
-            )
+            raise self._unusable_type_error(cells.type, is_hashed=False)
         if self.kind is None and not self._is_typed and is_text(cells.type):
             cells = self._infer_and_parse(to_plain_array(cells), place)
         if cells.null_count == len(cells):
@@ -168,6 +166,19 @@ class ColumnConverter:
 
     def _matches_kind(self, cells: Any) -> bool:
         return kind_of(cells.type) == self.kind or cells.null_count == len(cells)
+
+    def _unusable_type_error(self, type_: Any, *, is_hashed: bool) -> DataError:
+        if pa.types.is_nested(getattr(type_, "storage_type", type_)):
+            way = "give each element a column of its own" + (", and name these in `hash`" if is_hashed else "")
+        elif pa.types.is_binary(type_):
+            way = "decode it first"
+        else:
+            way = "convert it to text first"
+        way_out = "" if is_hashed else f". If it is not a feature, leave it out: ignore = [{self.name!r}]"
+        return DataError(
+            f"{self._origin}: column {self.name!r} holds {type_}, but a cell must be one number, date or text: {way}, "
+            f"see docs/tables.md#lists-vectors-and-uuids{way_out}"
+        )
 
     def _bad_cell_error(self, strings: Any, place: Callable[[int], str]) -> DataError:
         """Return an error about the first cell that does not fit the column's kind."""

@@ -106,7 +106,7 @@ def test_partition_folders_become_columns_unless_the_files_have_them(tmp_path: P
 @pytest.mark.parametrize(
     ("columns", "label", "message"),
     [
-        ({"a": [[1, 2]], "y": [1]}, "", "column 'a' holds list.*ignore = "),
+        ({"a": [[1, 2]], "y": [1]}, "", "column 'a' holds list.*each element a column of its own"),
         ({"a": [b"x"], "y": [1]}, "", "column 'a' holds binary.*decode it first"),
         ({"a": [1.0], "target": [1]}, "tagret", r"did you mean 'target'\?"),
         ({"a": np.zeros(0), "y": np.zeros(0)}, "", "no rows"),
