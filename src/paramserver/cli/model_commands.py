@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import sys
-from collections.abc import Iterable
-from itertools import chain
 from pathlib import Path
-from typing import Annotated, Any, TextIO
+from typing import Annotated
 
 import typer
 
 from paramserver.cli.output import print_json, print_metrics
 from paramserver.cli.server_commands import AsJson, open_job_client
-from paramserver.system.new_files import atomically
 from paramserver.system.streams import print_data_as_utf8
 from paramserver.training.progress.stderr import transfers_on_stderr
 from paramserver.wire.command_line import choose_server
@@ -47,8 +42,16 @@ def predict(
         Path | None,
         typer.Option(
             metavar="PATH",
-            help="Write the predictions to this csv file, with a header.",
+            help="Write the predictions to this .csv, .tsv or .parquet file, with a header.",
             show_default="print one line for each row",
+        ),
+    ] = None,
+    copy: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="COLUMN",
+            help="Copy this column of DATA, such as an id, next to the predictions. Repeat it for several columns.",
+            show_default=False,
         ),
     ] = None,
     probabilities: Annotated[
@@ -65,34 +68,11 @@ def predict(
 
     with transfers_on_stderr():
         model = load(run, server=server, base=base, trust=trust)
-    blocks = model.predict_blocks(data, probabilities)
-    # Most mistakes show in the first block, so predict it before anything is written.
-    blocks = chain([next(blocks)], blocks)
-    header = model.classes.tolist() if probabilities else [model.label or "prediction"]
     if out is None:
         print_data_as_utf8()
-        _write_csv(sys.stdout, header if probabilities else None, blocks, "\n")
-        return
-    try:
-        with atomically(out) as file, io.TextIOWrapper(file, encoding="utf-8", newline="") as text:
-            count = _write_csv(text, header, blocks, "\r\n")
-    except OSError as error:
-        raise RequestError(f"{out}: cannot be written: {error.strerror}") from None
-    print(f"{out}: {count} predictions")
-
-
-def _write_csv(file: TextIO, header: list[Any] | None, blocks: Iterable[Any], line_end: str) -> int:
-    """Write each array of predictions as soon as it is computed. Return the number of predictions."""
-    writer = csv.writer(file, lineterminator=line_end)
-    if header is not None:
-        writer.writerow(header)
-    count = 0
-    for block in blocks:
-        # If a prediction has several values, each gets its own cell.
-        writer.writerows(block if block.ndim > 1 else block[:, None].tolist())
-        file.flush()
-        count += len(block)
-    return count
+    count = model.write_predictions(data, out or sys.stdout, copy=copy or (), probabilities=probabilities)
+    if out is not None:
+        print(f"{out}: {count} predictions")
 
 
 def evaluate(

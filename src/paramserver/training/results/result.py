@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from html import escape
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 from numpy.typing import NDArray
 
@@ -155,6 +155,12 @@ class Result:
     def predict_proba(self, x: Any) -> NDArray[Any]:
         """Return the probability of each class for each row, in the order of `model.classes`."""
         return self._require_model().predict_proba(x)
+
+    def write_predictions(
+        self, data: Any, out: str | Path | TextIO, *, copy: Sequence[str | int] = (), probabilities: bool = False
+    ) -> int:
+        """Write predictions to a csv or Parquet file, next to copied columns; see `TrainedModel.write_predictions`."""
+        return self._require_model().write_predictions(data, out, copy=copy, probabilities=probabilities)
 
     def recommend(self, user: Any, n: int = 10, exclude: Collection[Any] = ()) -> NDArray[Any]:
         """Return the best items for a user; see `TrainedModel.recommend`."""

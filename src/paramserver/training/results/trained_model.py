@@ -13,7 +13,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 import numpy as np
 from google.protobuf.json_format import MessageToDict
@@ -32,6 +32,7 @@ from paramserver.tabular.columns.column_roles import ALL_FEATURES
 from paramserver.tabular.columns.hashing import hash_categories
 from paramserver.tabular.encoding import Encoding, add_unknown_categories, warn_of_unknown_categories
 from paramserver.tabular.linear_units import LINEAR_MODELS, to_training_units
+from paramserver.tabular.readers.copied_columns import open_copied_columns
 from paramserver.tabular.readers.formats import known_columns, stream_source
 from paramserver.tabular.readers.memory import open_table
 from paramserver.tabular.saved_model import (
@@ -50,6 +51,7 @@ from paramserver.tabular.training_data import predicts_classes
 from paramserver.training.directory.files import job_text
 from paramserver.training.directory.model_code import CODE_FILE, code_text
 from paramserver.training.results.evaluate import score
+from paramserver.training.results.prediction_files import Predictions, check_destination, write_predictions
 from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.key_search import key_search
@@ -198,6 +200,44 @@ class TrainedModel:
             ModelError: if the model has no method `predict_proba`.
         """
         return np.concatenate([*self.predict_blocks(x, probabilities=True)])
+
+    def write_predictions(
+        self, data: Any, out: str | Path | TextIO, *, copy: Sequence[str | int] = (), probabilities: bool = False
+    ) -> int:
+        """Write the predictions for new data to a file, and return the number of rows. Files may be larger than memory.
+
+        Args:
+            data: the new rows, as for `predict`.
+            out: a Parquet file if its name ends in .parquet or .pq, and otherwise a csv or tsv file with a header. An
+                open text file gets csv lines, with a header only if `copy` or `probabilities` is set.
+            copy: columns of the data, such as ids, to write in front of the predictions; by name or by number.
+            probabilities: whether to write the probability of each class instead of the predicted label.
+
+        Raises:
+            DataError: if the data do not fit the model, or a column cannot be copied.
+            RequestError: if the file cannot be written, belongs to the data, or has the suffix of another format.
+
+        Example:
+            >>> import sys
+            >>> import paramserver as ps
+            >>> rows = {"x": [1, 2, 8, 9], "size": ["small", "small", "large", "large"]}
+            >>> model = ps.train("logistic_regression", rows, label="size", workers=0).model
+            >>> count = model.write_predictions({"id": ["007", "008"], "x": [0, 10]}, sys.stdout, copy=["id"])
+            id,size
+            007,small
+            008,large
+        """
+        if isinstance(out, str | Path):
+            out = Path(out)
+            check_destination(out, data)
+        copied = None
+        if wanted := [copy] if isinstance(copy, str) else [*map(str, copy)]:
+            choice = known_columns(self.job, self._encoding.stats) | {"has_label": False}
+            copied = open_copied_columns(data, wanted, choice)
+            data = copied.data
+        classes = self.classes.tolist() if probabilities else None
+        predictions = Predictions(self.predict_blocks(data, probabilities), self.label, classes)
+        return write_predictions(predictions, copied, out)
 
     def recommend(self, user: Any, n: int = 10, exclude: Collection[Any] = ()) -> NDArray[Any]:
         """Return the items that a matrix factorization rates highest for a user, the best first.

@@ -63,10 +63,17 @@ class ArrowFile(TableFile):
         super().__init__(file, clean_names(self._schema.names))
         written = self._schema.pandas_metadata or {}
         self.index = [name for name in written.get("index_columns", []) if isinstance(name, str)]
+        for each in written.get("index_columns", []):
+            if isinstance(each, dict) and each["name"] is not None and str(each["name"]) not in self.names:
+                self.range_indexes[str(each["name"])] = range(each["start"], each["stop"], each["step"])
         #: The columns that were pandas categoricals. Parquet has no categorical type for numbers.
         self._categories = [
             each["field_name"] for each in written.get("columns", []) if each["pandas_type"] == "categorical"
         ]
+
+    def type_of(self, name: str) -> Any:
+        """Return the Arrow type of a stored column."""
+        return self._schema.types[self.names.index(name)]
 
     def row_group_pieces(self) -> list[Piece]:
         """Return the row groups, which divide the size of the file in proportion to their rows."""

@@ -9,6 +9,8 @@ from functools import cached_property
 from itertools import groupby, islice
 from typing import Any
 
+import pyarrow as pa
+
 from paramserver.models.files.data_file import DataFile, spread
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import Columns, clean_names
@@ -45,6 +47,12 @@ class TableFile(ABC):
         self.partitions = {name: text for name, text in partition_values(file).items() if name not in names}
         #: The names of all columns, including those in the file's path.
         self.names = [*names, *self.partitions]
+        #: The values of a named pandas index that is stored as a range, and not as a column. It is not in `names`.
+        self.range_indexes: dict[str, range] = {}
+
+    def type_of(self, name: str) -> Any:  # noqa: ARG002
+        """Return the Arrow type of a stored column. In a file without types, it is text."""
+        return pa.string()
 
     @abstractmethod
     def tables(self, names: Sequence[str]) -> Iterator[Any]:
