@@ -155,7 +155,7 @@ def _keys_that_replace_methods() -> str:
 def _used_by(key: str, declared: Declaration) -> str:
     """Return the kinds of job, the modes and the optimizers that use a key."""
     kinds = declared.kinds
-    jobs = "jobs" if MODULE in kinds else "jobs without PyTorch or JAX"
+    jobs = "jobs" if MODULE in kinds else "jobs with a table"
     parts = [", ".join([jobs] * (MODEL in kinds) + ["programs"] * (PROGRAM in kinds))]
     if declared.is_option:
         parts.append(", ".join(f"`{name}`" for name, record in OPTIMIZERS.items() if key in record.options))

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import many_ranks, rounds
+from benchmarks.deep_fm import beyond_memory
 from benchmarks.kvstore.__main__ import measure
 from benchmarks.kvstore.plan import Comparison, Load, Setup
 from benchmarks.machines import Unavailable
@@ -54,3 +55,13 @@ def test_an_experiment_writes_its_table_and_picture(
     assert "| --- |" in capsys.readouterr().out
     assert {row["seed"] for row in report.read(tmp_path / f"{name}.csv")} == {0}
     assert (tmp_path / f"{name}.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+@pytest.mark.timeout(600)
+def test_the_deep_click_model_is_measured_on_its_files(capsys: pytest.CaptureFixture[str]) -> None:
+    pytest.importorskip("torch", reason="needs PyTorch: make test-all")
+    beyond_memory.main(["--data-mb", "1", "--table-mb", "1"])
+    found = json.loads(capsys.readouterr().out)
+    assert found["predictions"] == beyond_memory.ROWS_PER_FILE
+    assert found["metrics"]["test_auc"] > 0.7

@@ -124,7 +124,5 @@ class ScoringPass:
 def _small_blocks(batches: Iterable[Batch]) -> Iterator[Batch]:
     """Divide batches into blocks of at most `_EXAMPLES_PER_PULL` examples, each with its own random numbers."""
     for batch in batches:
-        # A batch with weights cannot be divided. It comes from a table, whose blocks are bounded already.
-        blocks = blocks_of(batch, _EXAMPLES_PER_PULL) if batch.row_weights is None else [batch]
-        for number, block in enumerate(blocks):
+        for number, block in enumerate(blocks_of(batch, _EXAMPLES_PER_PULL)):
             yield replace(block, place=(*block.place, number))

@@ -24,6 +24,7 @@ from paramserver.models.batches import Batch as Batch
 from paramserver.models.model import Model as Model
 from paramserver.pull_push.connect import connect as connect
 from paramserver.pull_push.connection import Connection as Connection
+from paramserver.tabular.hash_keys import hash_keys as hash_keys
 from paramserver.training.client import Client as Client
 from paramserver.training.results.result import Result as Result
 from paramserver.training.results.trained_model import TrainedModel as TrainedModel

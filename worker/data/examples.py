@@ -27,7 +27,7 @@ from paramserver.worker.data.row_digests import Digests, digests_of_examples
 from paramserver.worker.data.row_sketch import sketch_of_examples, values_of
 
 #: Keys of the section `data` that choose or change columns. If any is set, the data is treated as a table.
-_TABLE_KEYS = ("label", "standardize", "hash", "features", "ignore", "categories", "weight")
+_TABLE_KEYS = ("label", "columns", "standardize", "hash", "features", "ignore", "categories", "weight")
 #: Validation data with at least this many examples is divided among the workers.
 MANY_EXAMPLES = 20_000
 

@@ -365,6 +365,7 @@ def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.Datas
         label_mean=label_mean,
         label_deviation=label_deviation,
         class_sizes=_class_sizes(shards),
+        layout=shards[0].layout,
     )
 
 

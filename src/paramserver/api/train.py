@@ -110,7 +110,10 @@ def train(
         processes: dict[str, Any] = {"workers": workers, "servers": servers, "server": server, "restarts": restarts}
         processes |= {"transport": transport, "job_name": job_name, "on_start": on_start, "dashboard": dashboard}
         start = partial(train, options=options, base=base, progress=progress, **processes)
-        data = data if labels is None else (data, labels)
+        if isinstance(labels, str):
+            settings["label"] = labels
+        elif labels is not None:
+            data = data, labels
         return train_module(start, model, data, validation=validation, test=test, run=run, **settings)
     if dashboard:
         check_can_show(workers if server is None else None)

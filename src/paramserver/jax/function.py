@@ -15,7 +15,14 @@ from paramserver.models.array_examples import ArrayExamples, array_examples
 from paramserver.models.batches import Batch
 from paramserver.models.denominators import checked_denominator, split_loss
 from paramserver.models.examples import tree_map
-from paramserver.models.framework_model import FrameworkModel, Sample, blocks_of, sample_inputs, scores_of
+from paramserver.models.framework_model import (
+    FrameworkModel,
+    Sample,
+    blocks_of,
+    check_table_batch,
+    sample_inputs,
+    scores_of,
+)
 from paramserver.models.model import Params
 from paramserver.models.scores import Scores, with_denominator
 from paramserver.wire.errors import ModelError
@@ -108,6 +115,9 @@ class JaxFunction(FrameworkModel):
     def _arguments(self, batch: Batch) -> tuple[Any, ...]:
         """Return the inputs and the targets of a batch, and a random key if the loss takes one."""
         if batch.examples is None:
+            check_table_batch(batch)
+            if batch.hashed is not None:
+                raise ModelError("`hash` gives keys for embedding tables, which a JAX model lacks: use `categories`")
             x = batch.x
             y = batch.whole_labels if self.classifies(batch) else batch.y
         else:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any
+from functools import lru_cache
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,6 +23,15 @@ class RowWeights:
     #: For training rows: how many independent examples a weight of 1 stands for. It is lower if weights differ.
     examples: float = 1.0
     were_read: bool = False
+
+
+class HashedColumns(NamedTuple):
+    """Which columns of a table hold keys, and which hold numbers."""
+
+    #: In the order of `data.hash`.
+    keys: list[int]
+    numbers: list[int]
+    number_names: list[str]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -44,6 +54,7 @@ class Batch:
             float64 and still has the labels as in the data, see `standardized`.
         examples: data that only the model can read; None for tables. If set, `x` holds the indices of the examples,
             int64, shape (n,), and `y` has no meaning.
+        hashed: set only for a PyTorch module with `data.hash`. `x` is then dense and float64, which holds keys exactly.
         epoch: for a model's `learn`, the number of complete passes over the data before this batch.
         shards: for a model's `learn`, the number by which the server divides its changes. In `sync`, this is the
             number of shards if they are equally large. In other modes, it is 1.
@@ -59,6 +70,7 @@ class Batch:
     total: float = 0
     examples: Examples | None = None
     label_scaling: tuple[float, float] | None = None
+    hashed: HashedColumns | None = None
     epoch: int = 0
     shards: float = 1.0
 
@@ -103,7 +115,7 @@ class Batch:
     @property
     def seed(self) -> int:
         """Return a seed for random numbers in this step, such as for dropout. It is the same on every worker."""
-        return int(np.random.SeedSequence(self.place).generate_state(1, np.uint64)[0])
+        return _seed_of(self.place)
 
     @property
     def n(self) -> int:
@@ -134,3 +146,9 @@ class Batch:
         if self.numbers is not None:
             return self.numbers
         return self.labels if self.classes else self.y.astype(np.int64)
+
+
+# A step of a PyTorch module asks for its seed several times.
+@lru_cache(maxsize=64)
+def _seed_of(place: tuple[int, ...]) -> int:
+    return int(np.random.SeedSequence(place).generate_state(1, np.uint64)[0])

@@ -79,7 +79,7 @@ def load_unconverted(name: str, access: Access) -> Any:
         data = load_object(name, access, DataError)
         if inspect.isroutine(data):
             data = call_source(name, data)
-    return None if _is_table(data) else data
+    return None if is_table(data) else data
 
 
 def call_source(name: str, function: Callable[..., Any]) -> Any:
@@ -102,7 +102,7 @@ def call_source(name: str, function: Callable[..., Any]) -> Any:
         raise DataError(f"{name!r} raised {describe_error(error)}") from error
 
 
-def _is_table(data: Any) -> bool:
+def is_table(data: Any) -> bool:
     """Return whether data has columns. A pair of arrays has none."""
     if isinstance(data, tuple):
         return len(data) == 3 or any(map(_has_columns, data[:1]))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
@@ -11,6 +12,7 @@ from numpy.typing import NDArray
 from paramserver.models.batches import Batch
 from paramserver.models.examples import Examples
 from paramserver.models.scores import Scores, accuracy, probabilistic, regression
+from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors.embeddings import Keys
 
 #: Number of examples that are evaluated or predicted at once.
@@ -103,12 +105,17 @@ class FrameworkModel(ABC):
         """Return, as plain data, what a saved model needs besides the user's code and the parameters."""
         return {}
 
-    def restore(self, theta: dict[str, NDArray[Any]]) -> None:  # noqa: B027
-        """Take over the saved values that are not trained.
+    def restore(
+        self, theta: dict[str, NDArray[Any]], _description: Mapping[str, Any], _seed: int, /
+    ) -> dict[str, NDArray[Any]]:
+        """Take over the saved values that are not trained, and return θ in the form that this model needs.
+
+        The description and the seed are those of the model that was trained.
 
         Raises:
             ModelError: if the saved parameters do not fit this model.
         """
+        return theta
 
     def whole_theta(self, theta: dict[str, NDArray[Any]], steps: int) -> dict[str, NDArray[Any]]:  # noqa: ARG002
         """Return the parameters after these steps, together with those that were not trained."""
@@ -118,6 +125,24 @@ class FrameworkModel(ABC):
 def reads_examples(model: object) -> TypeGuard[FrameworkModel]:
     """Return whether a model gets non-tabular data unconverted."""
     return isinstance(model, FrameworkModel)
+
+
+def check_table_batch(batch: Batch) -> None:
+    """Refuse rows of a table that a framework's model cannot take.
+
+    Raises:
+        ModelError: if they are sparse or have weights.
+    """
+    if not isinstance(batch.x, np.ndarray):
+        raise ModelError(
+            "the features are sparse, but PyTorch and JAX models get dense ones: use a table instead of a sparse "
+            "matrix, and name columns with many categories in `hash`"
+        )
+    if batch.row_weights is not None:
+        raise ModelError(
+            "the rows have weights, which the loss of a PyTorch or JAX model does not get: leave out weight and "
+            "class_weight. To weight classes, use an argument of the loss, such as pos_weight"
+        )
 
 
 def blocks_of(batch: Batch, rows: int = EVALUATION_BLOCK_ROWS) -> list[Batch]:

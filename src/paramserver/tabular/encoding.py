@@ -8,7 +8,8 @@ If there are too many categories, rare and unseen ones share one "other" feature
 Otherwise, an unseen category is encoded as all zeros. If the job allows many features and most of them are 0,
 the rows are sparse.
 
-With `data.hash`, the rows are sparse: a category is a feature whose number is its key, see `columns.hashing`.
+With `data.hash`, the rows are sparse: a category is a feature whose number is its key, see `columns.hashing`. A
+PyTorch module gets the keys themselves instead, in dense rows.
 
 The means and the categories are computed over all shards. Test data and new rows are encoded in the same way.
 """
@@ -20,10 +21,12 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.models.batches import HashedColumns
 from paramserver.models.loading.error_text import safe_repr
 from paramserver.tabular.sparse import HASHED_FEATURES, Features, mapped_csr
 from paramserver.v1 import paramserver_pb2 as pb
@@ -81,7 +84,9 @@ class Encoding:
         self.stats = stats
         #: Mean and deviation of every column; None if the job does not need them.
         self.scaling = scaling
-        self.is_hashed = stats.sparse and not stats.features
+        self.is_hashed = bool(stats.layout.hashed)
+        #: The columns of dense rows with keys; None if the features are anything else.
+        self.hashed_columns = _hashed_columns(stats) if self.is_hashed and not stats.sparse else None
         self._categories = {each.column: each for each in stats.categories if not self.is_hashed}
         # List the numeric columns only if there are categories: for sparse data, the list might not fit in memory.
         self._numeric_columns = np.delete(np.arange(stats.features if self._categories else 0), [*self._categories])
@@ -132,6 +137,10 @@ class Encoding:
         """The features of each text column. In every training row, exactly one of them is 1."""
         starts = self._starts
         return [] if starts is None else [slice(*starts[column : column + 2]) for column in self._categories]
+
+    def dtype_of_features(self, dtype: np.dtype[Any]) -> np.dtype[Any]:
+        """Return the dtype of `Batch.x` in a job with this dtype."""
+        return dtype if self.hashed_columns is None else np.dtype(np.float64)
 
     def scales(self) -> Standardizer:
         """Return the mean and the deviation by which each feature was scaled: 0 and 1 if it was not."""
@@ -190,7 +199,7 @@ class Encoding:
         return features
 
     def _hashed_features(self, x: NDArray[np.float64]) -> Features:
-        """Return the features as csr, with one entry for each column. The key of a number is its column."""
+        """Return the features as csr, in which the key of a number is its column, or dense for `hashed_columns`."""
         columns = np.delete(np.arange(x.shape[1]), [each.column for each in self.stats.categories])
         numbers = x[:, columns]
         if self._means is not None:
@@ -198,8 +207,10 @@ class Encoding:
         if self._standardizer is not None:
             numbers = Standardizer(self._standardizer.mean[columns], self._standardizer.std[columns]).apply(numbers)
             np.clip(numbers, -MAX_DEVIATIONS, MAX_DEVIATIONS, out=numbers)
-        values = np.ones(x.shape)
+        values = np.ones(x.shape) if self.hashed_columns is None else x.copy()
         values[:, columns] = numbers
+        if self.hashed_columns is not None:
+            return values
         # The numbers may not fit in an integer, but they are replaced next.
         with np.errstate(invalid="ignore"):
             keys = x.astype(np.int64)
@@ -259,6 +270,12 @@ class Encoding:
             features = np.where(codes < 0, -1, codes + self._starts[column])
             self._feature_cache[column] = categories, features
         return features
+
+
+def _hashed_columns(stats: pb.DatasetStats) -> HashedColumns:
+    keys = [*stats.layout.hashed]
+    numbers = sorted({*range(len(stats.columns))} - {*keys})
+    return HashedColumns(keys, numbers, [stats.columns[column] for column in numbers])
 
 
 def add_unknown_categories(total: Counter[tuple[str, str]], block: Counter[tuple[str, str]]) -> None:

@@ -14,6 +14,7 @@ from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import TrainingColumns
 from paramserver.tabular.selection import Selection
 from paramserver.tabular.sparse import Features, row_range
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 
 #: The advice for rows without a label.
@@ -25,7 +26,6 @@ COLUMN_ATTRIBUTES = (
     "notes",
     "shape",
     "categories",
-    "is_hashed",
     "whole",
     "dates",
     "label_categories",
@@ -105,8 +105,8 @@ class Source:
     shape: tuple[int, ...] = ()
     #: The categories of each text column, by column number in x. x holds codes, which are indices into this list.
     categories: Mapping[int, Sequence[str]] = MappingProxyType({})
-    #: With `data.hash`, the text columns of x hold keys instead of codes, and only their first categories are listed.
-    is_hashed: bool = False
+    #: Where the columns were in the table.
+    layout: pb.ColumnLayout
     #: The columns in `data.hash` that hold whole numbers.
     whole: Sequence[int] = ()
     #: The features that hold dates, as days since 1970.
@@ -133,6 +133,7 @@ class Source:
         place: Callable[[int], str] | None = None,
     ) -> None:
         self.place = place or row_locator(name)
+        self.layout = pb.ColumnLayout()
         self._name = name
         self._allow_missing = allow_missing
         check_has_rows(name, x)
@@ -177,7 +178,13 @@ class Source:
         """The columns that test data and new rows must match, if this is the training data."""
         kinds: dict[int, Kind] = dict.fromkeys(self.dates, "date")
         kinds |= dict.fromkeys(self.coded_columns, "category")
-        return TrainingColumns(self.columns, self.label, kinds, self.label_categories is not None, self.features)
+        has_text_label = self.label_categories is not None
+        return TrainingColumns(self.columns, self.label, kinds, has_text_label, self.features, self.layout)
+
+    @property
+    def is_hashed(self) -> bool:
+        """Whether the text columns of x hold keys instead of codes. Only their first categories are then listed."""
+        return bool(self.layout.hashed)
 
     @property
     def coded_columns(self) -> Mapping[int, Sequence[str]]:

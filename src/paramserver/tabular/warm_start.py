@@ -201,12 +201,17 @@ def open_start(job: Job, access: Access) -> WarmStart:
         same = how_to_set("data.standardize", start.job.data.standardize)
         raise ModelError(f"{start} was trained with other scaling: set {same}")
     # A matrix factorization always hashes both of its columns, however the job names them.
-    if start.job is not None and {*start.job.data.hash} != {*job.data.hash} and job.task.use != "matrix_factorization":
+    if start.job is not None and _hash_of(start.job) != _hash_of(job) and job.task.use != "matrix_factorization":
         raise ModelError(
             f"{start} was trained with hash = {start.job.data.hash}, so its parameters do not fit hash = "
-            f"{job.data.hash}: hash the same columns, or train a new model without start"
+            f"{job.data.hash}: hash the same columns in the same order, or train a new model without start"
         )
     return start
+
+
+def _hash_of(job: Job) -> list[str]:
+    """Return `data.hash` for a comparison. Its order matters to a module, but not to the built-in models."""
+    return sorted({*job.data.hash}) if job.task.use in BUILT_IN else job.data.hash
 
 
 def open_start_at(name: str, path: Path) -> WarmStart:

@@ -7,9 +7,11 @@ from numbers import Real
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
+from paramserver.models.examples import is_table
 from paramserver.tabular.saved_model import read_saved
 from paramserver.torch.model.arguments import (
     check_examples,
@@ -19,13 +21,13 @@ from paramserver.torch.model.arguments import (
     with_untrained,
 )
 from paramserver.torch.model.embeddings.weights import has_meta_weights
-from paramserver.torch.model.examples import examples_of
+from paramserver.torch.model.examples import TorchExamples, examples_of
 from paramserver.torch.model.module import TorchModule
 from paramserver.torch.model.saved import adapt_module
 from paramserver.torch.model.state import set_state
-from paramserver.training.results.loading import Permission, load_trained
+from paramserver.training.results.loading import Permission, load_trained, with_other_model
 from paramserver.training.results.result import Result
-from paramserver.training.settings.framework_names import with_canonical_names
+from paramserver.training.settings.framework_names import TABLE_SETTINGS, with_canonical_names
 from paramserver.training.settings.given_shards import refuse_shards
 from paramserver.training.settings.private_calls import PrivateCall, check_separate, remember
 from paramserver.wire.errors import RequestError
@@ -52,28 +54,20 @@ def train_module(
         )
     loss, device, amp, metrics = (settings.pop(key, None) for key in ("loss", "device", "amp", "metrics"))
     check_module(module, loss)
-    settings = _with_optimizer_name(with_canonical_names(settings))
+    reads_table = _reads_table(data, settings)
+    settings = _with_optimizer_name(with_canonical_names(settings, reads_table))
     if any(parameter.dtype == torch.float64 for parameter in module.parameters()):
         settings.setdefault("dtype", "float64")
     check_separate(settings.get("privacy"), data, validation=validation, test=test)
     model = TorchModule(module, loss, device or "", bool(amp), metrics)
-    refuse_shards(data)
-    examples = model.examples(data)
-    if settings.get("privacy") is not None and examples.has_repeats:
-        raise RequestError(REPEATED_ROWS)
     private = PrivateCall(settings, trainable(module))
-    others: dict[str, Any] = {
-        # A number is the share of the rows that `train` holds out.
-        name: each if each is None or isinstance(each, Real) else examples_of(each, names=examples.names)
-        for name, each in {"validation": validation, "test": test}.items()
-    }
-    check_examples({"training": examples, **others})
-    if isinstance(data, DataLoader):
-        use_batch_size_of(data, settings)
+    others = {"validation": validation, "test": test}
+    if not reads_table:
+        data, others = _as_examples(model, data, others, settings)
     threads = torch.get_num_threads()
     with with_untrained(module, _earlier_theta(settings.get("start"))):
         try:
-            result = train(model, examples, **others, **settings)
+            result = train(model, data, **others, **settings)
         finally:
             # Restore the thread count, which in-process training sets to 1.
             torch.set_num_threads(threads)
@@ -83,6 +77,34 @@ def train_module(
         private.record(trainable(module))
         model.keep_copy()
     return result
+
+
+def _reads_table(data: Any, settings: Mapping[str, Any]) -> bool:
+    """Return whether data is read as for the built-in models: a name, or columns with a setting for tables."""
+    if isinstance(data, str | Path):
+        return True
+    if isinstance(data, tuple) and data and isinstance(data[0], np.ndarray) and settings.get("hash"):
+        return True
+    return is_table(data) and any(map(settings.get, TABLE_SETTINGS))
+
+
+def _as_examples(
+    model: TorchModule, data: Any, held_out: Mapping[str, Any], settings: dict[str, Any]
+) -> tuple[TorchExamples, dict[str, Any]]:
+    """Return training data and held-out data as examples. A `DataLoader` adds its batch size to the settings."""
+    refuse_shards(data)
+    examples = model.examples(data)
+    if settings.get("privacy") is not None and examples.has_repeats:
+        raise RequestError(REPEATED_ROWS)
+    others = {
+        # A number is the share of the rows that `train` holds out.
+        name: each if each is None or isinstance(each, Real | str | Path) else examples_of(each, names=examples.names)
+        for name, each in held_out.items()
+    }
+    check_examples({"training": examples, **others})
+    if isinstance(data, DataLoader):
+        use_batch_size_of(data, settings)
+    return examples, others
 
 
 def _earlier_theta(start: Any) -> Mapping[str, Any]:
@@ -122,7 +144,7 @@ def load(
     """Return a trained module in evaluation mode, with all its layers.
 
     An embedding that was created on the meta device reads its rows from the trained model as it needs them. Its weight
-    is not among the module's parameters.
+    is not among the module's parameters. If `model` has an ordinary embedding in its place, that gets the rows.
 
     Unless `run` is a result, you must permit the module's code with `model`, `base` or `trust`.
 
@@ -153,6 +175,8 @@ def load(
     """
     permission = Permission(model, base, trust)
     trained = run.model if isinstance(run, Result) else load_trained(run or "", server, permission, adapt_module)
+    if isinstance(run, Result) and trained is not None and model is not None:
+        trained = with_other_model(trained, model, adapt_module)
     if trained is None or not isinstance(trained.model, TorchModule):
         description = "no trained model" if trained is None else f"a {type(trained.model).__name__}"
         raise RequestError(f"the run has {description}, and not a module of PyTorch")

@@ -102,7 +102,7 @@ class Output(_message.Message):
     def __init__(self, number: _Optional[int] = ..., process: _Optional[str] = ..., stream: _Optional[_Union[Output.Stream, str]] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class DatasetStats(_message.Message):
-    __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "categories", "names", "weight", "squared_weight", "source_version", "dates", "label_type", "label_is_column", "label_mean", "label_deviation", "class_sizes", "sites", "largest_shard_rows")
+    __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "categories", "names", "weight", "squared_weight", "source_version", "dates", "label_type", "label_is_column", "label_mean", "label_deviation", "class_sizes", "sites", "largest_shard_rows", "layout")
     ROWS_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     CLASSES_FIELD_NUMBER: _ClassVar[int]
@@ -125,6 +125,7 @@ class DatasetStats(_message.Message):
     CLASS_SIZES_FIELD_NUMBER: _ClassVar[int]
     SITES_FIELD_NUMBER: _ClassVar[int]
     LARGEST_SHARD_ROWS_FIELD_NUMBER: _ClassVar[int]
+    LAYOUT_FIELD_NUMBER: _ClassVar[int]
     rows: int
     features: int
     classes: int
@@ -147,7 +148,30 @@ class DatasetStats(_message.Message):
     class_sizes: _containers.RepeatedCompositeFieldContainer[ClassSize]
     sites: _containers.RepeatedCompositeFieldContainer[SiteSize]
     largest_shard_rows: int
-    def __init__(self, rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., squared_weight: _Optional[float] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_is_column: bool = ..., label_mean: _Optional[float] = ..., label_deviation: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[ClassSize, _Mapping]]] = ..., sites: _Optional[_Iterable[_Union[SiteSize, _Mapping]]] = ..., largest_shard_rows: _Optional[int] = ...) -> None: ...
+    layout: ColumnLayout
+    def __init__(self, rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., squared_weight: _Optional[float] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_is_column: bool = ..., label_mean: _Optional[float] = ..., label_deviation: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[ClassSize, _Mapping]]] = ..., sites: _Optional[_Iterable[_Union[SiteSize, _Mapping]]] = ..., largest_shard_rows: _Optional[int] = ..., layout: _Optional[_Union[ColumnLayout, _Mapping]] = ...) -> None: ...
+
+class ColumnLayout(_message.Message):
+    __slots__ = ("width", "label", "weight", "weight_name", "chosen", "ignored", "hashed", "is_numbered", "is_csv_without_header")
+    WIDTH_FIELD_NUMBER: _ClassVar[int]
+    LABEL_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_NAME_FIELD_NUMBER: _ClassVar[int]
+    CHOSEN_FIELD_NUMBER: _ClassVar[int]
+    IGNORED_FIELD_NUMBER: _ClassVar[int]
+    HASHED_FIELD_NUMBER: _ClassVar[int]
+    IS_NUMBERED_FIELD_NUMBER: _ClassVar[int]
+    IS_CSV_WITHOUT_HEADER_FIELD_NUMBER: _ClassVar[int]
+    width: int
+    label: int
+    weight: int
+    weight_name: str
+    chosen: _containers.RepeatedScalarFieldContainer[int]
+    ignored: _containers.RepeatedScalarFieldContainer[int]
+    hashed: _containers.RepeatedScalarFieldContainer[int]
+    is_numbered: bool
+    is_csv_without_header: bool
+    def __init__(self, width: _Optional[int] = ..., label: _Optional[int] = ..., weight: _Optional[int] = ..., weight_name: _Optional[str] = ..., chosen: _Optional[_Iterable[int]] = ..., ignored: _Optional[_Iterable[int]] = ..., hashed: _Optional[_Iterable[int]] = ..., is_numbered: bool = ..., is_csv_without_header: bool = ...) -> None: ...
 
 class SiteSize(_message.Message):
     __slots__ = ("name", "rows")

@@ -271,7 +271,7 @@ class Assignment(_message.Message):
     def __init__(self, kind: _Optional[_Union[Assignment.Kind, str]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., best: _Optional[int] = ...) -> None: ...
 
 class ShardStats(_message.Message):
-    __slots__ = ("shard", "term", "rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "source_rows", "categories", "names", "weight", "squared_weight", "counts", "source_version", "dates", "label_type", "label_is_column", "label_mean", "label_variance", "class_sizes", "label_summary")
+    __slots__ = ("shard", "term", "rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "source_rows", "categories", "names", "weight", "squared_weight", "counts", "source_version", "dates", "label_type", "label_is_column", "label_mean", "label_variance", "class_sizes", "label_summary", "layout")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -297,6 +297,7 @@ class ShardStats(_message.Message):
     LABEL_VARIANCE_FIELD_NUMBER: _ClassVar[int]
     CLASS_SIZES_FIELD_NUMBER: _ClassVar[int]
     LABEL_SUMMARY_FIELD_NUMBER: _ClassVar[int]
+    LAYOUT_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     rows: int
@@ -322,7 +323,8 @@ class ShardStats(_message.Message):
     label_variance: float
     class_sizes: _containers.RepeatedCompositeFieldContainer[_common_pb2.ClassSize]
     label_summary: LabelSummary
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., source_rows: _Optional[int] = ..., categories: _Optional[_Iterable[_Union[_common_pb2.Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., squared_weight: _Optional[float] = ..., counts: _Optional[_Iterable[float]] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_is_column: bool = ..., label_mean: _Optional[float] = ..., label_variance: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[_common_pb2.ClassSize, _Mapping]]] = ..., label_summary: _Optional[_Union[LabelSummary, _Mapping]] = ...) -> None: ...
+    layout: _common_pb2.ColumnLayout
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., source_rows: _Optional[int] = ..., categories: _Optional[_Iterable[_Union[_common_pb2.Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., squared_weight: _Optional[float] = ..., counts: _Optional[_Iterable[float]] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_is_column: bool = ..., label_mean: _Optional[float] = ..., label_variance: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[_common_pb2.ClassSize, _Mapping]]] = ..., label_summary: _Optional[_Union[LabelSummary, _Mapping]] = ..., layout: _Optional[_Union[_common_pb2.ColumnLayout, _Mapping]] = ...) -> None: ...
 
 class LabelSummary(_message.Message):
     __slots__ = ("rows", "mean", "variance", "class_rows")

@@ -52,7 +52,7 @@ LENGTH_LIMITS = {
         ("Loop.identity", "origin", "Metric.name", "ScoreSums.totals", "ScoreSums.left_out"), MAX_TEXT_CHARS
     ),
     **dict.fromkeys(("Part.attachment", "Loop.blocks", "RunBlockRequest.value"), UNLIMITED),
-    **dict.fromkeys((*_COLUMNS, "ClassSize.label", "ShardStats.source_version"), UNLIMITED),
+    **dict.fromkeys((*_COLUMNS, "ClassSize.label", "ShardStats.source_version", "weight_name"), UNLIMITED),
     "Heartbeat.fallback": 500,
     "ProcessReport.error": 1 << 16,
     "Output.data": 1 << 21,
@@ -64,6 +64,7 @@ TRUNCATED_FIELDS = {"reason", "refusal", "error", "notes", "fallback", "user", "
 #: Per-field size limits for lists and maps that override `MAX_ENTRIES`.
 ENTRY_LIMITS = {
     **dict.fromkeys((*_COLUMNS, "counts", "ShardStats.dates", "Tensor.values"), UNLIMITED),
+    **dict.fromkeys(("ColumnLayout.chosen", "ColumnLayout.ignored", "ColumnLayout.hashed"), UNLIMITED),
     **dict.fromkeys(("notes", "Scores.metrics", "ScoreSums.totals", "ScoreSums.left_out"), 4096),
     **dict.fromkeys(("ReportRequest.processes", "Connections.unreachable"), 1024),
     "ReportRequest.output": 1 << 14,

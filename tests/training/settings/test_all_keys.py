@@ -40,12 +40,14 @@ def option(name: str, value: Any, **needs: Any) -> Example:
 
 VALIDATED = {"validation": 0.25, "learning_rate": 30.0, "steps": 12}
 TOP_K = {"push": f"{Path(__file__).parents[3] / 'examples/methods/top_k.py'}:TopK"}
+WITHOUT_HEADER = str(Path(__file__).with_name("without_header.csv"))
 STEP = {"schedule": "step", "decay_steps": 2}
 
 EXAMPLES = {
     "start": Example({"w": np.ones(4), "b": np.zeros(1)}, {"features": ["a", "b", "c", "n"], "weight": "m"}),
     "validate_every": Example(3.0, VALIDATED),
     "label": Example("m", {"features": ["a", "b"]}),
+    "columns": Example([*"bay"], {"columns": [*"aby"], "features": ["a"], "data": WITHOUT_HEADER}),
     "shards": Example(3),
     "shard_weights": Example([1.0, 2.0, 3.0, 4.0]),
     "contiguous_shards": Example(True),
@@ -148,7 +150,7 @@ def train(model: str = "logistic_regression", has_gaps: bool = False, workers: i
     if "l2" in settings:
         # The keyword is the option of the model.
         settings["optimizer"] = {"name": settings["optimizer"], "l2": settings.pop("l2")}
-    return ps.train(model, rows(has_gaps), workers=workers, **settings)
+    return ps.train(model, settings.pop("data", rows(has_gaps)), workers=workers, **settings)
 
 
 class Crash(Exception):

@@ -1,14 +1,20 @@
-"""Finds the features, the label and the weights among the columns of a table, by name or by number."""
+"""Finds the features, the label and the weights among the columns of a table.
+
+The job's names and numbers are resolved once, in the training data. Other data is matched with that result: by name if
+both have names, and otherwise by position.
+"""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from paramserver.tabular.columns.cells import Kind
+from paramserver.tabular.columns.positions import match_positions
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, did_you_mean
 from paramserver.wire.security.printable import printable
 from paramserver.wire.statistics.labels import FEW_CATEGORIES
@@ -28,6 +34,8 @@ class ColumnChoice:
     """What to read from a table. Columns are given by name or by number."""
 
     label: str = ""
+    #: The names of the columns of a csv file without a header.
+    columns: Sequence[str] = ()
     #: Columns whose cells become the keys of an embedding table.
     hash: Sequence[str] = ()
     #: The categories of a hashed column are listed for the user, unless there are more than this.
@@ -60,8 +68,14 @@ class TrainingColumns:
     #: The kind of each feature that is not a number, by its index.
     kinds: dict[int, Kind]
     has_text_label: bool
-    #: Number of features. It is needed for new rows without a header.
+    #: Number of features; 0 if `columns` has all of them.
     features: int
+    layout: pb.ColumnLayout = field(default_factory=pb.ColumnLayout)
+
+    @property
+    def has_names(self) -> bool:
+        """Whether the features had names, and not only numbers."""
+        return bool(self.columns) and self.features in (0, len(self.columns)) and not self.layout.is_numbered
 
 
 class Roles(NamedTuple):
@@ -71,6 +85,8 @@ class Roles(NamedTuple):
     #: None if new rows have no label.
     label: str | None
     weight: str | None = None
+    #: The features that become keys, in the order of `hash`.
+    hashed: tuple[str, ...] = ()
 
 
 class Columns:
@@ -83,6 +99,7 @@ class Columns:
         index: the columns that were the index of a pandas table. Like those without a name, they are left out unless
             `choice` asks for them.
         has_header: False if the names are numbers, because the table has no header.
+        is_csv_without_header: whether the first line of a csv file is a row. `choice.columns` may have named it.
         partitions: the columns that come from the names of folders. They are the label only if `choice` says so.
     """
 
@@ -94,12 +111,14 @@ class Columns:
         index: Collection[str] = (),
         *,
         has_header: bool = True,
+        is_csv_without_header: bool = False,
         partitions: Collection[str] = (),
     ) -> None:
         self.origin = origin
         self.choice = choice
         self.has_header = has_header
         self.partitions = partitions
+        self._is_csv_without_header = is_csv_without_header
         known = () if choice.known is None else (*choice.known.columns, choice.known.label)
         named = {*map(_clean, (choice.label, choice.weight, *choice.features)), *known}
         self.left_out = [
@@ -107,16 +126,20 @@ class Columns:
         ]
         self.names = [name for name in names if name not in self.left_out]
 
+    def resolve(self, wanted: str) -> str:
+        """Return the name that a name or a number stands for; negative numbers count from the end."""
+        name = _clean(wanted)
+        count = len(self.names)
+        is_number = name not in self.names and name.removeprefix("-").isdigit() and -count <= int(name) < count
+        return self.names[int(name)] if is_number else name
+
     def find(self, use: str, wanted: str) -> str:
-        """Return the name of a column that is given by name or number; negative numbers count from the end.
+        """Like `resolve`, for a column that must exist.
 
         Raises:
             DataError: if there is no such column; `use` is the key that names it.
         """
-        name = _clean(wanted)
-        count = len(self.names)
-        if name not in self.names and name.removeprefix("-").isdigit() and -count <= int(name) < count:
-            name = self.names[int(name)]
+        name = self.resolve(wanted)
         if name not in self.names:
             raise self._missing_column_error(name, f"there is no column {name!r} for `{use}`")
         return name
@@ -127,22 +150,49 @@ class Columns:
         Raises:
             DataError: if a column is missing, has two uses, or has the name of another one, or if there is no feature.
         """
-        choice = self.choice
         known = self.choice.known
-        if known is not None and known.columns and self.has_header:
-            roles = self._roles_from_training(known)
-        elif known is not None and not choice.has_label and len(self.names) == known.features:
-            # New rows in an array have the columns of the training data, except those that training left out.
-            roles = Roles(tuple(self.names), None)
-        else:
+        if known is None:
             roles = self._roles_from_choice()
+        else:
+            is_by_name = self.has_header and (known.has_names or {*self.names} == {*known.columns})
+            roles = self._roles_by_name(known) if is_by_name else self._roles_by_position(known)
+            roles = roles._replace(hashed=tuple(roles.features[index] for index in known.layout.hashed))
+        self._check_distinct_names(roles)
+        if self.choice.is_warm_start:
+            uses = {"label": [roles.label], "weight": [roles.weight], "the earlier model's features": roles.features}
+            _check_no_role_conflict(self.origin, uses)
+        return roles
+
+    def layout(self, roles: Roles) -> pb.ColumnLayout:
+        """Return where the columns of `roles` are, so that other data can be read in the same way."""
+        position = {name: number for number, name in enumerate(self.names)}
+        used = {*roles.features, roles.label, roles.weight}
+        features = [position[name] for name in roles.features]
+        is_reordered = features != sorted(features)
+        known = self.choice.known
+        return pb.ColumnLayout(
+            width=len(self.names) - len(self.partitions),
+            label=None if roles.label is None else position[roles.label],
+            weight=None if roles.weight is None else position[roles.weight],
+            weight_name=roles.weight,
+            chosen=features if is_reordered or self.choice.features else (),
+            ignored=() if self.choice.features else [n for n, name in enumerate(self.names) if name not in used],
+            hashed=map(roles.features.index, roles.hashed),
+            is_numbered=self.lists_numbers(roles) if known is None else known.layout.is_numbered,
+            is_csv_without_header=self._is_csv_without_header,
+        )
+
+    def lists_numbers(self, roles: Roles) -> bool:
+        """Return whether features without names are listed by their numbers. Keys and partitions need a name."""
+        return not self.has_header and bool(roles.hashed or self.partitions)
+
+    def _check_distinct_names(self, roles: Roles) -> None:
         for name, count in Counter(self.names).items():
             if count > 1 and name in (*roles.features, roles.label):
                 raise DataError(
                     f"{self.origin}: {count} columns have the name {name!r}: give each its own, or leave them out: "
-                    f"ignore = [{name!r}]"
+                    f"ignore = [{name!r}]. If the first line of a csv file is a row, name its columns in `columns`"
                 )
-        return roles
 
     def _roles_from_choice(self) -> Roles:
         choice = self.choice
@@ -150,16 +200,10 @@ class Columns:
         ignored = [self.find("ignore", name) for name in choice.ignore]
         chosen = [self.find("features", name) for name in choice.features]
         remaining = [name for name in self.names if name not in ignored and name != weight]
-        known = choice.known
-        number = ""
-        if known is not None and known.label.startswith(UNNAMED_LABEL_PREFIX):
-            number = known.label.removeprefix(UNNAMED_LABEL_PREFIX)
         label = None
-        # New rows may still include the label column, which is then ignored.
-        if choice.has_label or (number and known is not None and len(remaining) == known.features + 1):
+        if choice.has_label:
             free = [name for name in remaining if name not in (*chosen, *self.partitions)] or self.names
-            wanted = choice.label or number
-            label = self.find("label", wanted) if wanted else free[-1]
+            label = self.find("label", choice.label) if choice.label else free[-1]
         _check_no_role_conflict(
             self.origin, {"label": [label], "weight": [weight], "ignore": ignored, "features": chosen}
         )
@@ -168,25 +212,67 @@ class Columns:
             raise DataError(
                 f"{self.origin}: there is no feature besides the label {label!r}. Columns without a name do not count"
             )
-        return Roles(features, label if choice.has_label else None, weight)
+        hashed = features if [*choice.hash] == [ALL_FEATURES] else [self.find("hash", name) for name in choice.hash]
+        if unused := {*hashed} - {*features}:
+            raise DataError(f"{self.origin}: column {min(unused)!r} is in `hash`, but is no feature")
+        return Roles(features, label, weight, tuple(dict.fromkeys(hashed)))
 
-    def _roles_from_training(self, known: TrainingColumns) -> Roles:
+    def _roles_by_name(self, known: TrainingColumns) -> Roles:
         """Find the columns by their names in the training data."""
         choice = self.choice
         features = tuple(known.columns)
         for name in features:
-            if name not in self.names:
-                raise self._missing_column_error(name, f"column {name!r} of the training data is missing")
-        weight = _clean(choice.weight) if _clean(choice.weight) in self.names else None
+            self._check_has(name)
+        weight = self._first_of(_clean(choice.weight), known.layout.weight_name) if choice.weight else None
+        if choice.weight and choice.is_warm_start:
+            weight = self.find("weight", choice.weight)
         if not choice.has_label:
             return Roles(features, None, weight)
+        if label := self._first_of(_clean(choice.label), known.label):
+            return Roles(features, label, weight)
         unused = {*features, *map(_clean, choice.ignore), weight}
         others = [name for name in self.names if name not in unused]
-        named = [name for name in (_clean(choice.label), known.label) if name in self.names]
-        if not named and len(others) != 1:
+        if len(others) != 1:
             problem = f"may be any of {', '.join(others)}" if others else "is missing"
             raise DataError(f"{self.origin}: the label {problem}; name its column in `label`")
-        return Roles(features, (named or others)[0], weight)
+        return Roles(features, others[0], weight)
+
+    def _roles_by_position(self, known: TrainingColumns) -> Roles:
+        """Find the columns by their positions in the training data. Only partitions and a label can have names."""
+        choice = self.choice
+        names = [name for name in (_clean(choice.label), known.label) if not name.isdigit()]
+        label = self._first_of(*names) if choice.has_label else None
+        stored = [name for name in self.names if name not in self.partitions and name != label]
+        in_folders = [index for index, name in enumerate(known.columns) if name in self.partitions]
+        positions = match_positions(
+            self.origin,
+            known.layout,
+            known.features or len(known.columns),
+            len(stored),
+            needs_label=choice.has_label and label is None,
+            in_folders=in_folders,
+            had_names=known.has_names,
+        )
+        features = []
+        for index, position in enumerate(positions.features):
+            if position is None:
+                self._check_has(known.columns[index])
+            features.append(known.columns[index] if position is None else stored[position])
+        if positions.label is not None:
+            label = stored[positions.label]
+        weight = stored[positions.weight] if choice.weight and positions.weight is not None else None
+        if choice.is_warm_start:
+            # These rows are training data, so the job's own numbers describe them.
+            label = self.find("label", choice.label) if choice.label else label
+            weight = self.find("weight", choice.weight) if choice.weight else None
+        return Roles(tuple(features), label, weight)
+
+    def _first_of(self, *names: str) -> str | None:
+        return next((name for name in names if name in self.names), None)
+
+    def _check_has(self, name: str) -> None:
+        if name not in self.names:
+            raise self._missing_column_error(name, f"column {name!r} of the training data is missing")
 
     def _missing_column_error(self, name: str, problem: str) -> DataError:
         hint = did_you_mean(name, self.names) or "."
@@ -204,6 +290,12 @@ def _check_no_role_conflict(origin: str, uses: Mapping[str, Collection[str | Non
         for name in names:
             if name is not None and key_of.setdefault(name, key) != key:
                 raise DataError(f"{origin}: column {name!r} cannot be in `{key_of[name]}` and in `{key}`")
+
+
+def check_no_given_names(origin: str, choice: ColumnChoice) -> None:
+    """Refuse `columns` for training data that is not csv."""
+    if choice.columns and choice.known is None:
+        raise DataError(f"{origin} is not a csv file, and `columns` names only the columns of those: leave it out")
 
 
 def clean_names(names: Sequence[str]) -> list[str]:

@@ -35,6 +35,8 @@ LOOKALIKE_PATTERNS: dict[Kind, str] = {
     "date": r"^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.]\d{2,4})([ T].*)?$",
     "number": r"^[-+$€£¥]*\s*(\d[\d.,' \x{00a0}\x{202f}]*|[.,]\d+)([eE][-+]?\d+)?\s*[%$€£¥]?$",
 }
+#: A float type holds all whole numbers up to 2 to this power.
+_EXACT_BITS = {pa.float32(): 24, pa.float64(): 53}
 
 
 class ColumnConverter:
@@ -83,10 +85,10 @@ class ColumnConverter:
         """
         if kind_of(cells.type) is None:
             raise self._unusable_type_error(cells.type, is_hashed=True)
-        if pa.types.is_float64(cells.type) and (pc.max(pc.abs(cells)).as_py() or 0) > 2**53:
+        if (bits := _EXACT_BITS.get(cells.type)) and (pc.max(pc.abs(cells)).as_py() or 0) > 2**bits:
             raise DataError(
-                f"{self._origin}: column {self.name!r} holds floats above 2**53, so different ids may have been "
-                f"rounded to the same one. Read it as text, in pandas with dtype={{{self.name!r}: str}}"
+                f"{self._origin}: column {self.name!r} holds floats above 2**{bits}, so different ids may have been "
+                f"rounded to the same one. For `hash`, read it as text, in pandas with dtype={{{self.name!r}: str}}"
             )
         return category_names(as_text(self._convert(cells, place)))
 

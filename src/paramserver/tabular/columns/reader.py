@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.tabular.columns.cells import Kind
-from paramserver.tabular.columns.column_roles import ALL_FEATURES, UNNAMED_LABEL_PREFIX, Columns, clean_names
+from paramserver.tabular.columns.column_roles import UNNAMED_LABEL_PREFIX, Columns
 from paramserver.tabular.columns.column_types import LOOKALIKE_PATTERNS, ColumnConverter
 from paramserver.tabular.columns.hashing import hash_cells
 from paramserver.tabular.source import Rows, Source
@@ -70,43 +70,39 @@ class TableReader:
         self._is_training_data = choice.known is None
         self._left_out = columns.left_out
         self._partitions = columns.partitions
-        features, label, weight = columns.roles()
-
-        def named(use: str, wanted: Sequence[str]) -> list[str]:
-            # New rows may lack some of these columns.
-            return [columns.find(use, name) for name in wanted if self._is_training_data or name in columns.names]
-
-        hashed_names = [*features] if [*choice.hash] == [ALL_FEATURES] else [*dict.fromkeys(named("hash", choice.hash))]
+        roles = columns.roles()
+        features, label, weight, hashed_names = roles
+        self._layout = columns.layout(roles)
+        known = choice.known
         kinds: dict[str, Kind]
-        if choice.known is None:
+        if known is None:
             kinds = dict(decided or {})
-            kinds |= dict.fromkeys(named("categories", choice.categories), "category")
+            kinds |= {columns.find("categories", name): "category" for name in choice.categories}
         else:
-            kinds = {name: choice.known.kinds.get(number, "number") for number, name in enumerate(features)}
-            if label is not None and choice.known.has_text_label:
+            kinds = {name: known.kinds.get(number, "number") for number, name in enumerate(features)}
+            if label is not None and known.has_text_label:
                 kinds[label] = "category"
-        if unused := {*hashed_names} - {*features}:
-            raise DataError(f"{origin}: column {min(unused)!r} is in `hash`, but is no feature")
         kinds |= dict.fromkeys(hashed_names, "category")
         self._features = [ColumnConverter(origin, name, kinds.get(name), decimal) for name in features]
         self._label = None if label is None else ColumnConverter(origin, label, kinds.get(label), decimal)
         self._weight = None if weight is None else ColumnConverter(origin, weight, "number", decimal)
         #: The features that become keys.
-        self._hashed_columns = [features.index(name) for name in hashed_names]
+        self._hashed_columns = [*self._layout.hashed]
         #: The names of the columns that are read.
         self.names = [each.name for each in (*self._features, self._label, self._weight) if each is not None]
-        wanted = clean_names(choice.features) or columns.names
-        unused = {*wanted} - {*self.names, *clean_names(choice.ignore)}
         #: The columns that would be features if the earlier model of a warm start had them.
-        self._new_columns = [name for name in columns.names if name in unused and choice.is_warm_start]
+        self._new_columns = _unread_columns(columns, self.names) if choice.is_warm_start else []
         #: The columns that are read, and whose first values decide their kind.
         self.names_without_kind = [name for name in self.names if name not in kinds and name != weight]
-        #: The names of the features; empty if the table has no header and no hashed columns.
-        self.columns = features if columns.has_header or hashed_names else ()
+        #: The names of the features in the training data. Without a header, see `Columns.lists_numbers`.
+        self.columns: Sequence[str] = features if columns.has_header or columns.lists_numbers(roles) else ()
+        if known is not None and (known.has_names or known.layout.is_numbered):
+            self.columns = known.columns
         #: The name of the label; empty if there is none.
         self.label = ""
         if label is not None:
-            self.label = label if columns.has_header else f"{UNNAMED_LABEL_PREFIX}{label}"
+            is_named = columns.has_header or label in columns.partitions
+            self.label = label if is_named else f"{UNNAMED_LABEL_PREFIX}{label}"
 
     def read(self, table: Mapping[str, Any], start: int = 0) -> Rows:
         """Return rows as arrays.
@@ -139,7 +135,7 @@ class TableReader:
         source = Source(self._origin, rows.x, rows.y, self.columns, self.label, **options)
         kinds = [column.kind for column in self._features]
         source.categories = {n: [*self._features[n].categories] for n, kind in enumerate(kinds) if kind == "category"}
-        source.is_hashed = bool(self._hashed_columns)
+        source.layout = self._layout
         source.whole = [number for number in self._hashed_columns if self._features[number].is_whole]
         source.dates = [number for number, kind in enumerate(kinds) if kind == "date"]
         if self._label is not None:
@@ -155,7 +151,7 @@ class TableReader:
     def _read_feature(self, number: int, cells: Any, place: Callable[[int], str]) -> NDArray[Any]:
         column = self._features[number]
         if number in self._hashed_columns:
-            return self._keys(column, cells, place)
+            return self._keys(self.columns[number], column, cells, place)
         values = column.read(cells, place)
         if self._hashed_columns and column.kind == "category":
             raise DataError(
@@ -164,15 +160,15 @@ class TableReader:
             )
         return values
 
-    def _keys(self, column: ColumnConverter, cells: Any, place: Callable[[int], str]) -> NDArray[np.int64]:
-        """Return the keys of a hashed column, and remember its first categories to show them to the user."""
+    def _keys(self, name: str, column: ColumnConverter, cells: Any, place: Callable[[int], str]) -> NDArray[np.int64]:
+        """Return the keys of a hashed column, and remember its first categories. `name` is its name in training."""
         strings = column.read_categories(cells, place)
         if len(column.categories) <= self._max_categories:
             column.is_whole = column.is_whole and column.holds_whole_numbers(cells)
-            names = strings.unique()[: self._max_categories + 2].to_pylist()
+            categories = strings.unique()[: self._max_categories + 2].to_pylist()
             # Missing values have a key too.
-            column.categories |= {name or "": 0 for name in names}
-        return hash_cells(column.name, strings)
+            column.categories |= {category or "": 0 for category in categories}
+        return hash_cells(name, strings)
 
     def _notes(self, rows: int) -> Iterator[str]:
         """Yield notes on what the user should check; `rows` is the number of rows read."""
@@ -208,6 +204,14 @@ class TableReader:
                     f"{origin}: column {column.name!r} is used as a number, but its name looks like that of an id. If "
                     f"it only names the rows, leave it out: ignore = [{column.name!r}]"
                 )
+
+
+def _unread_columns(columns: Columns, read: Collection[str]) -> list[str]:
+    """Return the columns that the job's own settings would use, but that are not read."""
+    choice = columns.choice
+    chosen = {*map(columns.resolve, choice.features)} or {*columns.names}
+    unread = chosen - {*read, *map(columns.resolve, choice.ignore)}
+    return [name for name in columns.names if name in unread]
 
 
 def is_mostly_unique_text(categories: Collection[str], rows: int) -> bool:

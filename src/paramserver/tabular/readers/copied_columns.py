@@ -91,16 +91,10 @@ def _from_memory(data: Any, wanted: Sequence[str]) -> CopiedColumns:
         data = dict(zip(header, columns, strict=True))
     column_of = dict(zip(names, columns, strict=True)) | index
     chosen = _find_columns(_IN_MEMORY, [*names, *index], index, wanted)
-    table = pa.table({name: _writable(_exact_array(name, column_of[name])) for name in chosen})
+    table = pa.table(
+        {name: _writable(arrow_array(f"{_IN_MEMORY}, column {name!r}", column_of[name])) for name in chosen}
+    )
     return CopiedColumns(table.schema, iter([table]), data)
-
-
-def _exact_array(name: str, values: Any) -> Any:
-    try:
-        return arrow_array(f"{_IN_MEMORY}, column {name!r}", values)
-    except OverflowError:
-        # Python's integers can exceed 64 bits with a sign.
-        return pa.array([None if value is None else str(value) for value in values], pa.string())
 
 
 def _writable(cells: Any) -> Any:

@@ -48,7 +48,7 @@ def read_profile(data: Mapping[str, Any], access: Access, needs_rows: bool) -> D
         return DataProfile(is_sparse=any(suffix in sparse_suffixes for suffix in suffixes))
     rows = 0
     if not files.is_large and (needs_rows or files.nbytes <= _TINY_BYTES):
-        choice = {key: data[key] for key in ("label", "hash", "features", "ignore", "weight") if key in data}
+        choice = {key: data[key] for key in ("label", "columns", "hash", "features", "ignore", "weight") if key in data}
         with suppress(ParamserverError, TypeError):
             rows = open_source(name, access=access, allow_missing=True, **choice).rows
     return DataProfile(rows, files.nbytes, files.format == "svmlight")

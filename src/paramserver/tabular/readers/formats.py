@@ -21,7 +21,7 @@ from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.error_text import is_redacting, safe_error_text
 from paramserver.models.loading.user_code import load_object
 from paramserver.tabular.columns.cells import Kind
-from paramserver.tabular.columns.column_roles import ColumnChoice, TrainingColumns
+from paramserver.tabular.columns.column_roles import ColumnChoice, TrainingColumns, check_no_given_names
 from paramserver.tabular.readers.array_files import open_npy, open_npz
 from paramserver.tabular.readers.builtin import open_builtin
 from paramserver.tabular.readers.memory import as_source
@@ -172,6 +172,8 @@ def _open_files(name: str, listing: Listing, access: Access, choice: ColumnChoic
     kind = _format_of(name, files)
     if kind == "svmlight" and (choice.hash or choice.features or choice.ignore or choice.weight):
         raise DataError(f"{name}: hash, features, ignore and weight name columns, but svmlight files have none")
+    if kind != "csv":
+        check_no_given_names(name, choice)
     if kind in TABLES:
         return TABLES[kind](name, files, choice, _check_listing(name, listing, kind))
     path = Path(files[0].location) if files[0].system is None else _download(name, files) / files[0].name
@@ -278,7 +280,7 @@ def training_reader(job: Job, access: Access, learnt: pb.DatasetStats | None = N
 
 def column_choice(data: DataSection) -> dict[str, Any]:
     """Return which columns to read besides the label, as `open_source` takes it."""
-    keys = ("hash", "max_categories", "features", "ignore", "categories", "weight")
+    keys = ("columns", "hash", "max_categories", "features", "ignore", "categories", "weight")
     return {key: getattr(data, key) for key in keys} | {"allow_missing": data.missing != "error"}
 
 
@@ -286,5 +288,5 @@ def known_columns(job: Job, stats: pb.DatasetStats) -> dict[str, Any]:
     """Return which columns to read from other data, so that it is read in the same way as the training data."""
     kinds: dict[int, Kind] = {each.column: "category" for each in stats.categories if stats.features}
     kinds |= dict.fromkeys(stats.dates, "date")
-    known = TrainingColumns(tuple(stats.columns), stats.label, kinds, bool(stats.names), stats.features)
+    known = TrainingColumns(tuple(stats.columns), stats.label, kinds, bool(stats.names), stats.features, stats.layout)
     return column_choice(job.data) | {"known": known}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from paramserver.tabular.columns.column_roles import (
     ColumnChoice,
     Columns,
     TrainingColumns,
+    check_no_given_names,
     clean_names,
 )
 from paramserver.tabular.columns.column_types import ColumnConverter
@@ -25,6 +26,7 @@ from paramserver.tabular.columns.reader import TableReader, record_label_kind
 from paramserver.tabular.readers.npy_folder import save
 from paramserver.tabular.source import Source, check_has_rows, row_locator
 from paramserver.tabular.sparse import as_csr
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 
 #: The types that Arrow stores as numpy does, and booleans.
@@ -59,6 +61,7 @@ def write_table(folder: Path, table: Source) -> str:
 
 def as_source(origin: str, data: Any, choice: ColumnChoice) -> Source:
     """Return data in memory as a source, see `open_table`."""
+    check_no_given_names(origin, choice)
     x, y, weights = (*data, None)[:3] if isinstance(data, tuple) and len(data) in (2, 3) else (data, None, None)
     of_x = choice
     if y is not None:
@@ -101,13 +104,16 @@ def _from_array(origin: str, x: Any, choice: ColumnChoice) -> Source:
     y: NDArray[Any] = np.zeros(x.shape[0])
     label = ""
     weights = None
+    layout = pb.ColumnLayout()
     has_more = choice.known is not None and x.ndim == 2 and x.shape[1] != choice.known.features
     if (
         x.ndim == 2
         and not is_sparse
         and (choice.has_label or choice.features or choice.ignore or choice.weight or has_more)
     ):
-        roles = Columns(origin, [*map(str, range(x.shape[1]))], choice, has_header=False).roles()
+        columns = Columns(origin, [*map(str, range(x.shape[1]))], choice, has_header=False)
+        roles = columns.roles()
+        layout = columns.layout(roles)
         features = tuple(map(int, roles.features))
         if roles.label is not None:
             y = x[:, int(roles.label)]
@@ -116,7 +122,9 @@ def _from_array(origin: str, x: Any, choice: ColumnChoice) -> Source:
         # A slice is a view, so a memory-mapped file is not copied.
         is_range = features == tuple(range(features[0], features[-1] + 1))
         x = x[:, slice(features[0], features[-1] + 1) if is_range else [*features]]
-    return Source(origin, x, y, (), label, weights=weights, allow_missing=choice.allow_missing)
+    source = Source(origin, x, y, (), label, weights=weights, allow_missing=choice.allow_missing)
+    source.layout = layout
+    return source
 
 
 def _add_labels(origin: str, source: Source, y: Any, known: TrainingColumns | None) -> None:
@@ -165,8 +173,14 @@ def arrow_array(origin: str, values: Any) -> Any:
         # The categories of pandas.cut are pairs of numbers.
         values = np.asarray(values.astype(str).where(values.notna(), None))
         return pa.array(values, pa.string())
-    except (pa.ArrowInvalid, pa.ArrowTypeError, pa.ArrowNotImplementedError) as error:
-        if as_array(origin, values).dtype.kind not in "OUST":
+    except (pa.ArrowInvalid, pa.ArrowTypeError, pa.ArrowNotImplementedError, OverflowError) as error:
+        if isinstance(values, Iterable) and any(isinstance(value, list | dict | set) for value in values):
+            raise DataError(
+                f"{origin}: holds lists, but a cell must be one number, date or text: give each element a column of "
+                "its own, see docs/tables.md#lists-vectors-and-uuids"
+            ) from None
+        # Whole numbers beyond int64, such as hashes, keep all their digits as text.
+        if not isinstance(error, OverflowError) and as_array(origin, values).dtype.kind not in "OUST":
             raise DataError(f"{origin}: cannot be read: {safe_error_text(error)}") from None
         return pa.array([None if _is_missing(value) else str(value) for value in values], pa.string())
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import IO, Any
 
 import numpy as np
+from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from numpy.lib import format as npy_format
 from numpy.typing import NDArray
 
@@ -18,6 +19,9 @@ from paramserver.tabular.columns.column_roles import ColumnChoice
 from paramserver.tabular.source import COLUMN_ATTRIBUTES, Rows, Source
 from paramserver.tabular.sparse import mapped_csr
 from paramserver.wire.errors import DataError
+
+#: What reading a damaged folder can raise.
+_DAMAGE = OSError, LookupError, ValueError, TypeError, AttributeError, ArithmeticError, RecursionError, ParseError
 
 
 def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], Source]) -> None:
@@ -60,7 +64,8 @@ def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], Source
     assert first is not None
     source = describe(first)
     about = {each: getattr(source, each) for each in COLUMN_ATTRIBUTES} | {"categories": {**source.categories}}
-    (folder / DESCRIPTION).write_text(json.dumps({"features": source.features, "about": about}), encoding="utf-8")
+    description = {"features": source.features, "about": about, "layout": MessageToDict(source.layout)}
+    (folder / DESCRIPTION).write_text(json.dumps(description), encoding="utf-8")
 
 
 def open_saved(name: str, folder: Path, choice: ColumnChoice) -> Source:
@@ -86,7 +91,8 @@ def open_saved(name: str, folder: Path, choice: ColumnChoice) -> Source:
             value = saved["about"][attribute]
             setattr(source, attribute, tuple(value) if isinstance(value, list) else value)
         source.categories = {int(column): categories for column, categories in source.categories.items()}
-    except (OSError, LookupError, ValueError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
+        ParseDict(saved["layout"], source.layout)
+    except _DAMAGE as error:
         raise DataError(f"{name}: {DESCRIPTION} or an array is damaged: {safe_error_text(error)}") from None
     return source
 

@@ -30,6 +30,7 @@ from paramserver.tabular.shards.conversion import (
 )
 from paramserver.tabular.shards.label_statistics import class_factors, label_scaling
 from paramserver.tabular.shards.privacy import privacy_aware_errors
+from paramserver.tabular.shards.rounded_ids import rounding_notes
 from paramserver.tabular.source import Source
 from paramserver.tabular.sparse import Features, with_features
 from paramserver.wire.errors import DataError
@@ -215,10 +216,19 @@ def batch_without_labels(x: Features, source: Source, encoding: Encoding, job: J
         x = with_features(x, count)
     elif x.shape[1] != count:
         raise DataError(f"{name}: {x.shape[1]} features, but training has {count}")
-    x = in_source_shape(cast_checked(encoding.apply(x, source.categories), dtype), source)
-    y = np.zeros(x.shape[0], dtype)
-    kind = kind_of_labels(stats)
-    return Batch(x, y, stats.classes, kind=kind, total=total_weight(stats), label_scaling=label_scaling(stats))
+    for note in rounding_notes(job, source, [x]).values():
+        if note not in stats.notes:
+            warn_once(log, note)
+    x = cast_checked(encoding.apply(x, source.categories), encoding.dtype_of_features(dtype))
+    return Batch(
+        in_source_shape(x, source),
+        np.zeros(x.shape[0], dtype),
+        stats.classes,
+        kind=kind_of_labels(stats),
+        total=total_weight(stats),
+        label_scaling=label_scaling(stats),
+        hashed=encoding.hashed_columns,
+    )
 
 
 def held_out_label(job: Job, key: str) -> str:

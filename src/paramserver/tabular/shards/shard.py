@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.models.batches import Batch, RowWeights
+from paramserver.models.batches import Batch, HashedColumns, RowWeights
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.readers.formats import DataReader
 from paramserver.tabular.recipes import DENSE_MODELS
@@ -118,6 +118,8 @@ class Shard:
         self._align: Callable[[Features], Features] | None = None
         #: The encoding that is applied to each batch; None if x is already encoded.
         self._encoding: Encoding | None = None
+        self._features_dtype = self._dtype
+        self._hashed: HashedColumns | None = None
 
     def stats(self, is_for_framework: bool = False) -> tuple[pb.ShardStats, Moments | None]:
         """Return the statistics and the moments of the shard, see `statistics_of`. Call this before `prepare`."""
@@ -154,6 +156,8 @@ class Shard:
         self._prepare_targets()
         self._prepare_columns()
         self._encoding = encoding if encoding.changes else None
+        self._features_dtype = encoding.dtype_of_features(self._dtype)
+        self._hashed = encoding.hashed_columns
         encoded_values = self.rows * encoding.width if self._x.is_dense else self._x.stored_values
         # The loss of a custom model may not be a mean over the rows.
         may_split = self._job.task.use in DENSE_MODELS and not self._job.train.uses_local_steps
@@ -217,6 +221,7 @@ class Shard:
             (self._seed, self._number, step),
             self._total,
             label_scaling=self._label_scaling,
+            hashed=self._hashed,
         )
 
     def check_unchanged(self) -> None:
@@ -242,7 +247,7 @@ class Shard:
     def _encode(self, x: Features) -> Features:
         if self._align is not None:
             x = self._align(x)
-        return cast_checked(self._encoding.apply(x, self._categories) if self._encoding else x, self._dtype)
+        return cast_checked(self._encoding.apply(x, self._categories) if self._encoding else x, self._features_dtype)
 
 
 def read_shard(job: Job, reader: DataReader, shard: int) -> Shard:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,7 @@ from paramserver.tabular.encoding import count_categories
 from paramserver.tabular.selection import label_blocks
 from paramserver.tabular.shards.feature_moments import LARGE_SCALE, find_large_feature, moments
 from paramserver.tabular.shards.label_statistics import add_label_moments, class_sizes
+from paramserver.tabular.shards.rounded_ids import rounding_notes
 from paramserver.tabular.source import SelectedRows, Source
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, how_to_set
@@ -46,6 +48,7 @@ def statistics_of(
     """Return the statistics of some rows of a source, and the moments of their features if the job needs them.
 
     With `is_for_framework`, integer labels are not treated as classes: PyTorch and JAX models get them unchanged.
+    Hashed columns then stay dense.
 
     Raises:
         DataError: if the job needs the mean of a feature that is not finite, or of too many features.
@@ -65,6 +68,7 @@ def statistics_of(
         labels = ()
     has_classes = bool(names) or label_type == "whole"
     feature_moments = _moments(source, rows) if has_moments else None
+    rounded = rounding_notes(job, source, (block for _, block in rows.x.scan()))
     stats = pb.ShardStats(
         rows=len(rows.x),
         features=features,
@@ -75,14 +79,16 @@ def statistics_of(
         columns=source.columns if len(source.columns) <= MAX_COLUMNS else (),
         label=source.label,
         notes=(
+            *islice(rounded.values(), MAX_NOTES // 2),
             *source.notes,
             *_withheld_column_notes(job, source),
-            *_feature_scale_notes(job, source, rows),
+            *(() if rounded else _feature_scale_notes(job, source, rows)),
             *(() if has_classes else _label_scale_notes(job, source, rows)),
         )[:MAX_NOTES],
-        sparse=source.is_hashed or not rows.x.is_dense,
+        sparse=(source.is_hashed and not is_for_framework) or not rows.x.is_dense,
         categories=_category_stats(job, source, rows),
         dates=source.dates,
+        layout=source.layout,
         label_type="" if names else label_type,
         label_is_column=source.label_is_column,
         weight=0.0 if rows.weights is None else float(rows.weights.sum(dtype=np.float64)),

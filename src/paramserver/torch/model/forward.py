@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 import warnings
 from collections.abc import Mapping, Set
 from typing import Any
@@ -11,12 +12,19 @@ import torch
 
 from paramserver.models.examples import tree_map
 from paramserver.torch.model.layers import without_compiler
+from paramserver.torch.model.table_batches import TableInputs
 from paramserver.wire.errors import ModelError
 
 #: Maximum error from casting float64 values to the module's precision, relative to their standard deviation.
 _MAX_CAST_ERROR = 0.001
 #: The relative error of sums in float64.
 _FLOAT64_TOLERANCE = 1e-12
+#: What `Embedding`, `EmbeddingBag` and `StandIn` say about an index that is too large.
+_BEYOND_EMBEDDING = re.compile(
+    r"out of range in self|num_embeddings|not in the valid range|is out of range for .*, which has \d+ rows"
+)
+#: What they say about indices that are not integers.
+_FLOAT_INDICES = re.compile(r"'indices' to have one of the following scalar types|int64 or int32 is expected")
 
 
 class Forward:
@@ -46,6 +54,8 @@ class Forward:
 
     def __call__(self, inputs: Any) -> Any:
         """Return the output of the module."""
+        if isinstance(inputs, TableInputs):
+            return self._call_with_table(inputs)
         if isinstance(inputs, Mapping):
             named = inputs if self._has_var_keyword else {name: inputs[name] for name in inputs if name in self._names}
             if named:
@@ -54,6 +64,28 @@ class Forward:
         elif isinstance(inputs, tuple | list) and len(inputs) <= self._max_positional:
             return self._module(*inputs)
         return self._module(inputs)
+
+    def _call_with_table(self, inputs: TableInputs) -> Any:
+        arguments = [each for each in (inputs.keys, inputs.numbers) if each is not None]
+        if len(arguments) > self._max_positional:
+            raise ModelError(
+                f"the table has columns that are not in `hash` ({inputs.number_names:.200}), so the module is called "
+                "as forward(keys, numbers): add this parameter, or leave the columns out with `ignore`"
+            )
+        try:
+            return self._module(*arguments)
+        except (IndexError, RuntimeError) as error:
+            if _FLOAT_INDICES.search(str(error)):
+                raise ModelError(
+                    f"an embedding got floats: {error}. Name the columns of ids in `hash`, which gives them to the "
+                    "module as int64 keys"
+                ) from error
+            if inputs.keys is None or not _BEYOND_EMBEDDING.search(str(error)):
+                raise
+            raise ModelError(
+                f"a key is beyond the size of an embedding: {error}. The keys of hashed columns are whole numbers "
+                'below 2**53: use Embedding(2**53, dim, sparse=True, device="meta"), or look up keys % num_embeddings'
+            ) from error
 
     def _warn_of_unused(self, names: Set[str]) -> None:
         """Warn once about columns that the module does not take. Hugging Face datasets often have some."""
@@ -93,10 +125,25 @@ class Mover:
                     raise ModelError(
                         f"the data have float64 values such as {tensor.flatten()[0]:.10g}, which differ by less than "
                         f"the {str(moved.dtype).removeprefix('torch.')} of the module can hold: subtract their mean "
-                        "first, or use module.double()"
+                        "first, or use module.double(). If they are ids, give them as int64"
                     )
+                _warn_of_rounded_ids(tensor, moved)
             return moved
 
         on_device = tree_map(move, tree)
         self._is_precise = True
         return on_device
+
+
+def _warn_of_rounded_ids(tensor: torch.Tensor, moved: torch.Tensor) -> None:
+    """Warn if a cast has changed a column of whole numbers. Joining ids with floats makes such a column."""
+    if tensor.ndim != 2:
+        return
+    is_rounded = (moved.to(tensor) != tensor).any(dim=0) & (tensor == tensor.round()).all(dim=0)
+    for column in is_rounded.nonzero()[:1, 0].tolist():
+        warnings.warn(
+            f"column {column} of the examples has whole numbers that the {str(moved.dtype).removeprefix('torch.')} of "
+            "the module rounds. If they are ids, different ones become equal: give them as a separate int64 tensor, "
+            "or give a table and name the column in `hash`",
+            stacklevel=1,
+        )

@@ -24,18 +24,24 @@ from paramserver.models.framework_model import FrameworkModel, PreparedBatch, Sa
 from paramserver.models.model import Params
 from paramserver.models.scores import Scores
 from paramserver.torch.arithmetic import enable_determinism, sample
+from paramserver.torch.model.embeddings.export import with_whole_weights
 from paramserver.torch.model.embeddings.stand_in import check_not_loaded
 from paramserver.torch.model.embeddings.weights import check_meta_tensors, copy_without_rows, sparse_weights
 from paramserver.torch.model.examples import TorchExamples, examples_of, inputs_of
 from paramserver.torch.model.layers import device_for, evaluation_note, parts_in_evaluation, without_compiler
 from paramserver.torch.model.loss_names import describe_loss
 from paramserver.torch.model.objective import Objective, as_numpy, output_tensor
+from paramserver.torch.model.outputs import THRESHOLDS, probabilities_of
 from paramserver.torch.model.placement import OnDevice, is_like, running_statistics, theta_tensors
 from paramserver.torch.model.random_numbers import seeded
 from paramserver.torch.model.state import restore_untrained, state_of, trained_copy
+from paramserver.torch.model.table_batches import table_inputs, table_labels
 from paramserver.torch.model.vmap import stacked_gradients
 from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.tensors.embeddings import Keys, Table
+
+#: What a layer prints that does not affect its outputs.
+_IRRELEVANT_SETTINGS = re.compile("0x[0-9a-fA-F]+|, sparse=True")
 
 
 class TorchModule(FrameworkModel):
@@ -166,8 +172,8 @@ class TorchModule(FrameworkModel):
     def keys(self, batch: Batch) -> dict[str, Keys]:
         """Return the numbers of the rows that the batch looks up in the tables, in training mode."""
         placed = self._on_device()
-        # The examples are read once, although the module gets them twice.
-        with seeded(batch.seed ^ 1):
+        # The examples are read once, although the module gets them twice. Reading a table draws no random numbers.
+        with nullcontext() if batch.examples is None else seeded(batch.seed ^ 1):
             inputs, target = self._inputs(placed, batch)
         # Clone the inputs, because some modules modify them in place.
         input_copies = tree_map(torch.clone, inputs)
@@ -271,7 +277,7 @@ class TorchModule(FrameworkModel):
             else:
                 inputs, target = self._inputs(placed, batch)
             # Without `amp`, whose rounding would look like a loss that does not add up.
-            loss, denominator, _ = Objective(self._objective.loss).compute(placed.forward.uncompiled, inputs, target)
+            loss, denominator, *_ = Objective(self._objective.loss).compute(placed.forward.uncompiled, inputs, target)
         return float(loss.detach()), batch.n if denominator is None else denominator
 
     def _backward(
@@ -354,17 +360,21 @@ class TorchModule(FrameworkModel):
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return the index of the largest output if the targets are classes, else the output, in evaluation mode."""
         output = self._outputs(params, batch)
+        kind = self._objective.output_kind
         if output.ndim == 2 and output.shape[1] == 1:
             output = output[:, 0]
-        elif batch.kind == "classes" and output.ndim == 2:
+        elif output.ndim == 2 and kind not in THRESHOLDS and self.classifies(batch):
             output = output.argmax(dim=1)
-        if (threshold := self._objective.threshold()) is not None:
-            output = (output > threshold).long()
-        return as_numpy(output)
+        return as_numpy((output > THRESHOLDS[kind]).long() if kind in THRESHOLDS else output)
 
     def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
-        """Return the softmax of the output, shape (n, classes)."""
-        return as_numpy(self._outputs(params, batch).float().softmax(dim=1))
+        """Return the probabilities of the classes, shape (n, classes); see `probabilities_of`."""
+        return as_numpy(probabilities_of(self._outputs(params, batch), self._objective.output_kind))
+
+    def classifies(self, batch: Batch) -> bool:
+        """Return whether the targets are classes. For a table, the loss knows better than the type of the labels."""
+        kind = self._objective.output_kind
+        return super().classifies(batch) if batch.examples is not None or kind == "unknown" else kind != "values"
 
     def _outputs(self, params: Params, batch: Batch) -> torch.Tensor:
         """Return the outputs for the inputs of a batch, in evaluation mode."""
@@ -372,7 +382,7 @@ class TorchModule(FrameworkModel):
         with self._evaluating(params, batch.seed) as placed, torch.no_grad():
             for part in blocks_of(batch):
                 if part.examples is None:
-                    inputs, _ = self._inputs(placed, part)
+                    inputs = placed.moved(table_inputs(part))
                 else:
                     inputs = inputs_of(placed.moved(part.examples.read(part.x)))
                 output = output_tensor(placed.forward(inputs))
@@ -385,18 +395,21 @@ class TorchModule(FrameworkModel):
         return torch.cat(outputs)
 
     def description(self) -> dict[str, Any]:
-        """Return the name and the arguments of the loss, and a digest of the layers with their printed settings."""
+        """Return the loss with its arguments, a digest of the layers' printed settings, and the initial rows."""
         layers = [
-            (name, type(layer).__name__ if name else "", re.sub("0x[0-9a-fA-F]+", "", layer.extra_repr()))
+            (name, type(layer).__name__ if name else "", _IRRELEVANT_SETTINGS.sub("", layer.extra_repr()))
             for name, layer in self.module.named_modules()
         ]
         digest = hashlib.sha256(ascii(layers).encode()).hexdigest()[:12]
-        return {"loss": describe_loss(self._objective.loss), "layers": digest}
+        scales = {name: each.table.scale for name, each in sparse_weights(self.module).items() if not each.is_whole}
+        return {"loss": describe_loss(self._objective.loss), "layers": digest, "initial_scales": scales}
 
-    def restore(self, theta: Params) -> None:
-        """Give the module its saved frozen parameters and buffers; see `restore_untrained`."""
+    def restore(self, theta: Params, description: Mapping[str, Any], seed: int, /) -> Params:
+        """Give the module its saved frozen parameters and buffers, and return θ; see `with_whole_weights`."""
         self.release()
+        theta = with_whole_weights(self.module, theta, description.get("initial_scales", {}), seed)
         restore_untrained(self.module, theta)
+        return theta
 
     def whole_theta(self, theta: Params, steps: int) -> Params:
         """Return the `state_dict` of the module after these steps, as arrays; see `state_of`."""
@@ -441,6 +454,4 @@ class TorchModule(FrameworkModel):
     def _inputs(self, placed: OnDevice, batch: Batch) -> tuple[Any, Any]:
         if batch.examples is not None:
             return self._objective.split(placed.moved(batch.examples.read(batch.x)))
-        x = torch.from_numpy(np.array(batch.x))
-        y = torch.from_numpy(np.array(batch.whole_labels if self.classifies(batch) else batch.y))
-        return placed.moved(x), placed.moved(y)
+        return placed.moved(table_inputs(batch)), placed.moved(table_labels(batch, self._objective.output_kind))

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch.nn import functional
 
 from paramserver.models.denominators import checked_denominator, split_loss
 from paramserver.models.framework_model import scores_of
@@ -17,15 +16,15 @@ from paramserver.models.scores import Scores, with_denominator
 from paramserver.torch.cross_entropy import UNEVEN, backward_is_uneven
 from paramserver.torch.model.examples import split
 from paramserver.torch.model.forward import Forward
+from paramserver.torch.model.outputs import (
+    THRESHOLDS,
+    OutputKind,
+    has_one_number_per_row,
+    output_kind,
+    probabilities_of,
+)
+from paramserver.torch.model.table_batches import TableInputs, fitted_labels
 from paramserver.wire.errors import ModelError
-
-#: Above this output, a binary loss predicts "true".
-_THRESHOLDS: dict[Any, float] = {
-    torch.nn.BCEWithLogitsLoss: 0.0,
-    functional.binary_cross_entropy_with_logits: 0.0,
-    torch.nn.BCELoss: 0.5,
-    functional.binary_cross_entropy: 0.5,
-}
 
 #: The number of rows of a block, and a function that returns its inputs and its target.
 Block = tuple[int, Callable[[], tuple[Any, Any]]]
@@ -38,6 +37,8 @@ class Computed(NamedTuple):
     #: None unless the loss states it, or is one of PyTorch's classes that count their targets.
     denominator: float | None
     output: Any
+    #: The target as the loss got it.
+    target: Any
 
 
 class Objective:
@@ -58,6 +59,11 @@ class Objective:
         self.loss = loss
         self.amp = amp
         self.metrics = metrics or {}
+
+    @property
+    def output_kind(self) -> OutputKind:
+        """What the loss expects the outputs to be."""
+        return output_kind(self.loss)
 
     @property
     def is_built_in(self) -> bool:
@@ -87,12 +93,15 @@ class Objective:
         """
         with self.autocast(forward):
             output = forward(inputs)
+            if isinstance(inputs, TableInputs) and (tensor := output_tensor(output)) is not None:
+                target = fitted_labels(target, tensor, self.output_kind)
             loss, stated = split_loss(output if self.loss is None else self.loss(output, target))
         loss = _loss_from_module(loss) if self.loss is None else loss
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             description = f"shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
             raise ModelError(f"the loss is of {description}; a single number is expected, such as loss.mean()")
-        return Computed(loss, self._count_targets(target) if stated is None else checked_denominator(stated), output)
+        denominator = self._count_targets(target) if stated is None else checked_denominator(stated)
+        return Computed(loss, denominator, output, target)
 
     def _count_targets(self, target: Any) -> float | None:
         """Return the denominator of PyTorch's `CrossEntropyLoss` or `NLLLoss`; None for any other loss."""
@@ -105,7 +114,7 @@ class Objective:
 
     def backward(self, forward: Forward, inputs: Any, target: Any, rows: int) -> tuple[float, tuple[float | None, str]]:
         """Compute the gradients of a batch. Return its loss, and what `FrameworkModel.last_denominator` returns."""
-        loss, denominator, _ = self.compute(forward, inputs, target)
+        loss, denominator, *_ = self.compute(forward, inputs, target)
         if denominator == 0:
             return 0.0, (0, "")
         if denominator is None and not self.is_built_in:
@@ -136,8 +145,7 @@ class Objective:
         outputs = []
         targets = []
         for rows, load in blocks:
-            inputs, target = load()
-            loss, size, output = self.compute(forward, inputs, target)
+            loss, size, output, target = self.compute(forward, *load())
             if size := rows if size is None else size:
                 losses.append(float(loss.detach()))
                 sizes.append(size)
@@ -162,22 +170,23 @@ class Objective:
         scores = output_tensor(output)
         if scores is None or not isinstance(target, torch.Tensor) or not target.ndim:
             return None
+        kind = self.output_kind
         if scores.ndim == target.ndim + 1 and scores.shape[-1] == 1:
             scores = scores[..., 0]
-        if not target.is_floating_point() and target.ndim == 1 and scores.ndim == 2:
+        if not target.is_floating_point() and target.ndim == 1 and scores.ndim == 2 and kind != "values":
             # -100 is the usual marker for examples that the loss ignores.
             known = target != getattr(self.loss, "ignore_index", -100)
-            target = target[known]
             scores = scores[known]
-            return as_numpy(target), as_numpy(scores.argmax(dim=1)), as_numpy(scores.float().softmax(dim=1))
+            return as_numpy(target[known]), as_numpy(scores.argmax(dim=1)), as_numpy(probabilities_of(scores, kind))
         if scores.shape != target.shape:
             return None
-        threshold = self.threshold()
-        return as_numpy(target), as_numpy(scores if threshold is None else (scores > threshold).long())
-
-    def threshold(self) -> float | None:
-        """Return the output above which the prediction is "true"; None unless the loss is binary."""
-        return _THRESHOLDS.get(self.loss, _THRESHOLDS.get(type(self.loss)))
+        if kind not in THRESHOLDS:
+            return as_numpy(target), as_numpy(scores)
+        # A smoothed label counts as the nearer of 0 and 1.
+        labels, answers = as_numpy((target > 0.5).long()), as_numpy((scores > THRESHOLDS[kind]).long())
+        if not has_one_number_per_row(scores):
+            return labels, answers
+        return labels.ravel(), answers.ravel(), as_numpy(probabilities_of(scores, kind))
 
 
 def output_tensor(output: Any) -> torch.Tensor | None:

@@ -13,6 +13,7 @@ from paramserver.torch.model.loss_names import loss_from
 from paramserver.torch.model.module import TorchModule
 from paramserver.torch.model.state import STEP_COUNTER_NAME, saved_tensors
 from paramserver.wire.errors import ModelError
+from paramserver.wire.tensors.embeddings import tensor_names
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +49,8 @@ def _check_complete(module: torch.nn.Module, theta: Mapping[str, Any]) -> None:
     """Refuse to leave any tensor of a new module with its random initial values."""
     tables = sparse_weights(module)
     for name in saved_tensors(module):
-        if name not in theta and name not in tables and not name.endswith(STEP_COUNTER_NAME):
+        is_saved = name in theta or tensor_names(name)[1] in theta
+        if not is_saved and name not in tables and not name.endswith(STEP_COUNTER_NAME):
             raise ModelError(
                 f"the saved parameters lack {name} of {type(module).__name__}. Create the module as in training. "
                 "If the run is not finished, it has not saved its frozen tensors yet: load it with base= or trust=True"

@@ -75,14 +75,21 @@ def load_trained(run: str | Path, server: Server | None, permission: Permission,
         model = _load_named(folder, code, access)
     else:
         raise RequestError(_why_not_loaded(folder, job, code, has_pickle))
-    return _trained(model, saved._replace(job=job.in_folder(access.base)), steps)
+    return _trained(model, saved._replace(job=job.in_folder(access.base)), code.framework, steps)
 
 
-def _trained(model: Model, saved: SavedModel, steps: int | None) -> TrainedModel:
+def with_other_model(trained: TrainedModel, model: Any, adapt: Adapter) -> TrainedModel:
+    """Return a trained model whose parameters are given to another module, as if it had been saved and loaded."""
+    description = trained.model.description() if reads_examples(trained.model) else {}
+    adapted = adapt(_instance(model, trained.job.task.options), description, trained.theta)
+    return _trained(adapted, trained.saved, description, None)
+
+
+def _trained(model: Model, saved: SavedModel, description: Mapping[str, Any], steps: int | None) -> TrainedModel:
     """Return a model with saved parameters. With `steps`, these are only the trained ones, from an unfinished job."""
     theta = saved.theta
     if reads_examples(model):
-        model.restore(theta)
+        theta = model.restore(theta, description, saved.job.train.seed)
         theta = theta if steps is None else model.whole_theta(theta, steps)
     return TrainedModel(model, saved.job, saved.encoding, theta)
 
@@ -229,4 +236,4 @@ def _from_server(server: Server, name: str, permission: Permission, adapt: Adapt
         model = load_model(job.task.use, job.task.options, access)
     else:
         model = adapt(_instance(permission.model, job.task.options), {}, theta)
-    return _trained(model, SavedModel(job, encoding_of(job, status), theta), steps)
+    return _trained(model, SavedModel(job, encoding_of(job, status), theta), {}, steps)

@@ -28,7 +28,6 @@ from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.model import Model, call
 from paramserver.system.new_files import write_text
-from paramserver.tabular.columns.column_roles import ALL_FEATURES
 from paramserver.tabular.columns.hashing import hash_categories
 from paramserver.tabular.encoding import Encoding, add_unknown_categories, warn_of_unknown_categories
 from paramserver.tabular.linear_units import LINEAR_MODELS, to_training_units
@@ -258,8 +257,7 @@ class TrainedModel:
         if self.job.task.use != "matrix_factorization":
             raise ModelError(f"only a matrix_factorization recommends items, and this model is {self.job.task.name}")
         # `hash` lists the column of the users first, then that of the items.
-        order = [*stats.columns] if self.job.data.hash == [ALL_FEATURES] else self.job.data.hash
-        users, items = sorted(stats.categories, key=lambda each: order.index(stats.columns[each.column]))
+        users, items = sorted(stats.categories, key=lambda each: [*stats.layout.hashed].index(each.column))
         columns = [stats.columns[each.column] for each in (users, items)]
         if items.many:
             raise ModelError(

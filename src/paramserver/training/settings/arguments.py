@@ -16,6 +16,7 @@ import numpy as np
 
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.examples import Examples
+from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
@@ -278,11 +279,12 @@ class Arguments:
             ModelError: if the model is not defined in a file below `base`.
         """
         names: dict[tuple[str, str], Any] = {}
-        if any(isinstance(value, Examples) for value in self._objects.values()):
+        if any(isinstance(value, Examples) or reads_examples(value) for value in self._objects.values()):
             raise ModelError(
                 "the workers of a server cannot get the model and its data from this program. Write one function that "
-                "returns the model and one that returns the data, in a file that all workers have, and name them: "
-                "paramserver.train('net.py:network', 'net.py:data', server=…). See docs/pytorch.md#without-a-loop"
+                "returns the model, in a file that all workers have, and name it together with files or a function for "
+                "the data: paramserver.train('net.py:network', 'net.py:data', server=…). See "
+                "docs/pytorch.md#on-a-running-server"
             )
         for (section, key), value in self._objects.items():
             if f"{section}.{key}" in METHODS:

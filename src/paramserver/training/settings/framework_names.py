@@ -7,7 +7,7 @@ from typing import Any
 
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.keywords import KEYWORDS, add_keywords
-from paramserver.wire.job.setting import MODULE
+from paramserver.wire.job.setting import JOB, MODEL, MODULE
 
 #: Advice for common arguments that `train` does not have. Advice that suits programs too is in `wire.job.keywords`.
 FAMILIAR_NAMES = {
@@ -25,9 +25,11 @@ FAMILIAR_NAMES = {
     "quantile": "a quantile loss needs a model of your own, see docs/extending.md#your-own-model",
     **dict.fromkeys(("noise", "clip", "delta"), "it is a key of privacy, as in privacy={'noise': 1.1, 'clip': 1.0}"),
 }
+#: The settings that apply only to tables.
+TABLE_SETTINGS = [name for name, key in KEYWORDS.items() if key.declared.kinds & JOB == MODEL]
 
 
-def with_canonical_names(settings: Mapping[str, Any]) -> dict[str, Any]:
+def with_canonical_names(settings: Mapping[str, Any], reads_table: bool = False) -> dict[str, Any]:
     """Check the settings for a PyTorch module or a JAX function, and return them with `learning_rate` for `lr`.
 
     Raises:
@@ -35,7 +37,7 @@ def with_canonical_names(settings: Mapping[str, Any]) -> dict[str, Any]:
     """
     for key, value in settings.items():
         if key in KEYWORDS and MODULE not in KEYWORDS[key].declared.kinds:
-            add_keywords({}, {key: value}, MODULE)
+            add_keywords({}, {key: value}, MODEL if reads_table else MODULE)
         if key in ("lr", "learning_rate") and callable(value):
             raise JobError(
                 f"{key} is a function, whose values the server cannot compute: give the highest rate, "

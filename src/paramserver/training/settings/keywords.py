@@ -18,8 +18,9 @@ class Settings(TypedDict, total=False):
     """The settings of `train`, described in docs/job-file.md.
 
     - Section `task`: start.
-    - Section `data`: validate_every, label, shards, shard_weights, contiguous_shards, sites, batch_size, batch_of,
-      standardize, standardize_label, hash, features, ignore, categories, max_categories, weight, class_weight, missing.
+    - Section `data`: validate_every, label, columns, shards, shard_weights, contiguous_shards, sites, batch_size,
+      batch_of, standardize, standardize_label, hash, features, ignore, categories, max_categories, weight,
+      class_weight, missing.
     - Section `train`: mode, backup_workers, staleness, max_delay, staleness_scaling, weighted, reduce, aggregate,
       refuse_norm, local_steps, local_update, local_learning_rate, epochs, steps, min_steps, seed, dtype.
     - Section `optimizer`: learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
@@ -37,6 +38,7 @@ class Settings(TypedDict, total=False):
     start: str | Mapping[Any, Any] | Path | Result | TrainedModel
     validate_every: float
     label: str | int
+    columns: Sequence[str | int]
     shards: int
     shard_weights: Sequence[float]
     contiguous_shards: bool

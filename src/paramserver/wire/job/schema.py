@@ -153,6 +153,8 @@ class DataSection(SettingsSection):
     validate_every: float = setting(1.0, RESULT, JOB | ALL_METHODS, SERVER, gt=0, le=10**9)
     #: The column, array or file with the labels. See docs/job-file.md#sources.
     label: str = setting("", RESULT, MODEL | ALL_METHODS, EVERY_WORKER)
+    #: The names of the columns of csv files without a header, in order. The first line is then read as a row.
+    columns: list[str] = setting([], RESULT, MODEL | ALL_METHODS, WORKER, fail_fast=True)
     #: Number of parts of the rows that are computed in parallel; at least as many as workers.
     shards: int = setting(4, RESULT, JOB | PROGRAM | SCRIPT | ALL_METHODS, EVERY_WORKER, ge=1, le=65536)
     #: Relative sizes of the shards, each above 0; empty: equal sizes.

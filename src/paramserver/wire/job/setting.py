@@ -38,9 +38,9 @@ class Changes(Enum):
 class Kind(Flag):
     """The kinds of job, and the methods that support only some keys. A job has one kind, and any of the methods."""
 
-    #: A job with a built-in model, or with the user's own `Model`.
+    #: A job that reads a table: with a built-in model, the user's own `Model`, or a PyTorch module.
     MODEL = auto()
-    #: A job with a PyTorch module or a JAX function, which gets its data unchanged.
+    #: A job with a PyTorch module or a JAX function that gets its data unchanged, such as tensors.
     MODULE = auto()
     PROGRAM = auto()
     SCRIPT = auto()

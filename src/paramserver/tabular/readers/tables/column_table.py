@@ -31,6 +31,8 @@ class TableFile(ABC):
 
     #: False if the names of the columns are only their numbers.
     has_header = True
+    #: Whether the first line of a csv file is a row. The user may have named its columns.
+    is_csv_without_header = False
     #: Whether the file is known to have no rows. It may then lack the columns of the others.
     is_empty = False
     #: The columns that were the index of a pandas table.
@@ -102,7 +104,13 @@ class ColumnTable(FileTable):
         ignored = [name for name in self.choice.ignore if not self._is_only_in_later_files(name)]
         choice = replace(self.choice, ignore=ignored)
         return Columns(
-            self.name, first.names, choice, first.index, has_header=first.has_header, partitions=first.partitions
+            self.name,
+            first.names,
+            choice,
+            first.index,
+            has_header=first.has_header,
+            is_csv_without_header=first.is_csv_without_header,
+            partitions=first.partitions,
         )
 
     def _is_only_in_later_files(self, name: str) -> bool:

@@ -51,12 +51,13 @@ class Dialect(NamedTuple):
     is_foreign: bool
 
 
-def sniff(text: str, named: Collection[str] | None = ()) -> Dialect | None:
+def sniff(text: str, named: Collection[str] | None = (), header: Collection[str] | None = None) -> Dialect | None:
     """Return the dialect of a file from its first rows; None if it has none.
 
     Args:
         text: the beginning of the file.
         named: column names known from the user, another file or the training data; None if these have no header.
+        header: if given, the first row is a header only if it has all these names, and never if there are none.
     """
     lines = [*io.StringIO(text, newline="")]
     above = next((number for number, line in enumerate(lines) if not ABOVE.fullmatch(line)), len(lines))
@@ -69,7 +70,10 @@ def sniff(text: str, named: Collection[str] | None = ()) -> Dialect | None:
         splits = {" ": spaced}
     header_lines, first = splits[delimiter][0]
     rows = [cells for _, cells in splits[delimiter] if len(cells) == len(first)]
-    has_header = _has_header(first, rows[1:], named)
+    if header is None:
+        has_header = _has_header(first, rows[1:], named)
+    else:
+        has_header = bool(header) and {*header} <= {*map(str.strip, first)}
     comma = QUOTED_COMMA if delimiter == "," else DECIMAL_COMMA
     return Dialect(
         delimiter,

@@ -6,6 +6,7 @@ import csv
 import io
 from collections.abc import Collection, Generator, Iterator, Sequence
 from contextlib import closing, suppress
+from functools import cached_property
 from itertools import islice
 from typing import Any, cast
 
@@ -15,11 +16,10 @@ from pyarrow import csv as arrow_csv
 from paramserver.models.files.data_file import DataFile
 from paramserver.models.loading.error_text import safe_error_text
 from paramserver.tabular.columns.cells import Kind
-from paramserver.tabular.columns.column_roles import clean_names
+from paramserver.tabular.columns.column_roles import ColumnChoice, clean_names
 from paramserver.tabular.columns.column_types import ColumnConverter
 from paramserver.tabular.readers.tables.column_table import ColumnTable, TableFile
 from paramserver.tabular.readers.tables.csv_dialect import NUMBER, is_year, sniff
-from paramserver.tabular.readers.tables.partitions import partition_values
 from paramserver.tabular.readers.tables.streams import open_content
 from paramserver.tabular.readers.unsupported import unsupported
 from paramserver.tabular.source import row_locator
@@ -39,15 +39,33 @@ class CsvTable(ColumnTable):
     def open_file(self, file: DataFile, row_groups: Sequence[int] = ()) -> TableFile:  # noqa: ARG002
         """Read the first lines of a file."""
         first = self.first
-        return first if file == first.file else CsvFile(file, first.names if first.has_header else None)
+        if file == first.file:
+            return first
+        header = self._header
+        if header is None and first.is_csv_without_header:
+            header = ()
+        return CsvFile(file, first.names, header, self.choice)
+
+    @cached_property
+    def _header(self) -> Collection[str] | None:
+        """The names that make a first line a header, if the files are expected to have none. Otherwise None."""
+        given = clean_names(self.choice.columns)
+        known = self.choice.known
+        if known is None:
+            return given or None
+        if not known.has_names:
+            return given if given or known.layout.is_csv_without_header else None
+        if given:
+            return [name for name in given if name in known.columns]
+        return known.columns if known.layout.is_csv_without_header else None
 
     def _open_first(self, file: DataFile) -> CsvFile:
         choice = self.choice
         keys = choice.label, choice.weight, *choice.hash, *choice.features, *choice.ignore
         named: Collection[str] | None = [key for key in keys if key and not key.removeprefix("-").isdigit()]
         if choice.known is not None:
-            named = [*choice.known.columns, choice.known.label] if choice.known.columns else None
-        first = CsvFile(file, named)
+            named = [*choice.known.columns, choice.known.label] if choice.known.has_names else None
+        first = CsvFile(file, named, self._header, choice)
         if first.is_empty and file == self.files[-1]:
             raise DataError(f"{file}: the file is empty; at least one row is expected")
         if not first.is_empty and len(first.names) == 1 and choice.has_label:
@@ -61,22 +79,21 @@ class CsvTable(ColumnTable):
 
 
 class CsvFile(TableFile):
-    """A csv file; `named` are column names that are known, see `sniff`.
+    """A csv file; for `named` and `header`, see `sniff`.
 
     Raises:
-        DataError: if it is not a csv file.
+        DataError: if it is not a csv file, or `choice.columns` does not fit it.
     """
 
-    def __init__(self, file: DataFile, named: Collection[str] | None) -> None:
+    def __init__(
+        self, file: DataFile, named: Collection[str] | None, header: Collection[str] | None, choice: ColumnChoice
+    ) -> None:
         with open_content(file, SNIFF_BYTES // 4) as content:
             head = content.read(SNIFF_BYTES)
         # The last row may not be complete.
         head = head if len(head) < SNIFF_BYTES else head[: head.rfind(b"\n") + 1]
-        if named and partition_values(file):
-            # Beside a partition, columns without a header are named 0, 1, 2, …, which a row may hold too.
-            named = [name for name in named if not name.isdigit()]
         try:
-            dialect = sniff(head.decode("utf-8-sig"), named)
+            dialect = sniff(head.decode("utf-8-sig"), named, header)
         except UnicodeDecodeError as error:
             line = head.count(b"\n", 0, error.start) + 1
             raise _not_utf8(f"{file}:{line}") from None
@@ -89,12 +106,14 @@ class CsvFile(TableFile):
         self._dialect = dialect
         self._head = head
         self.decimal = dialect.decimal
-        super().__init__(file, clean_names(dialect.names) or [*map(str, range(dialect.width))])
-        self.has_header = bool(dialect.names) or len(self.names) > dialect.width
-        if any(NUMBER.fullmatch(name) and not is_year(name) for name in dialect.names):
+        names = clean_names(dialect.names) or _given_names(file, dialect.width, choice)
+        super().__init__(file, names or [*map(str, range(dialect.width))])
+        self.has_header = bool(names)
+        self.is_csv_without_header = not dialect.names
+        if header is None and any(NUMBER.fullmatch(name) and not is_year(name) for name in dialect.names):
             self.notes = (
                 f"{file.name}: the first line, {dialect.delimiter.join(dialect.names)}, is read as the header. If it "
-                "is a row, write column names above it",
+                "is a row, name the columns in `columns`",
             )
 
     def tables(self, names: Sequence[str]) -> Iterator[Any]:
@@ -192,6 +211,21 @@ class CsvFile(TableFile):
             if any("\udc80" <= char <= "\udcff" for char in "".join(cells)):
                 return _not_utf8(place)
         return DataError(f"{self.file}: {safe_error_text(error)}")
+
+
+def _given_names(file: DataFile, width: int, choice: ColumnChoice) -> list[str]:
+    """Return the names from `columns` for a file of this width; [] if the columns are matched by position instead.
+
+    Raises:
+        DataError: if they do not fit the training data.
+    """
+    names = clean_names(choice.columns)
+    if len(names) in (0, width):
+        return names
+    if choice.known is None or choice.is_warm_start:
+        raise DataError(f"{file} has {width} columns, but `columns` has {len(names)} names: name them all, in order")
+    without_label = [name for name in names if name != choice.known.label]
+    return without_label if len(without_label) == width else []
 
 
 def _not_utf8(place: str) -> DataError:

@@ -61,7 +61,7 @@ def sparse_weights(module: torch.nn.Module) -> dict[str, SparseWeight]:
 
 def _describe(name: str, parameter: torch.nn.Parameter, layers: list[torch.nn.Module]) -> SparseWeight:
     dim = parameter.shape[1]
-    if not parameter.is_meta or hasattr(parameter, _DROPPED):
+    if not is_created_on_meta(parameter):
         return SparseWeight(parameter, layers, Table(dim), is_whole=True)
     std = _shared_setting(name, layers, "initial_std", 1.0)
     if isinstance(std, bool) or not isinstance(std, Real) or not 0 <= float(std) < math.inf:
@@ -69,6 +69,11 @@ def _describe(name: str, parameter: torch.nn.Parameter, layers: list[torch.nn.Mo
     # A uniform distribution on [−a, a) has the standard deviation a / √3.
     table = Table(dim, math.sqrt(3) * float(std))
     return SparseWeight(parameter, layers, table, False, _shared_setting(name, layers, "padding_idx", None))
+
+
+def is_created_on_meta(parameter: torch.nn.Parameter) -> bool:
+    """Return whether the user has put a weight on the meta device, and not `copy_without_rows`."""
+    return parameter.is_meta and not hasattr(parameter, _DROPPED)
 
 
 def _shared_setting(name: str, layers: list[torch.nn.Module], setting: str, default: Any) -> Any:
