@@ -1,6 +1,6 @@
 """Trains the example's DeepFM on the real Frappe rows, beside a plain PyTorch loop and, if it is installed, TorchRec.
 
-`python -m benchmarks.deep_fm.frappe FOLDER [--runs 3] [--write]`. FOLDER has `frappe.validation.libfm`, which is used
+`python -m benchmarks.deep_fm.frappe FOLDER [--only loss] [--write]`. FOLDER has `frappe.validation.libfm`, which is used
 for training, and `frappe.test.libfm`. Both are in `data/frappe` of the GitHub repository
 hexiangnan/neural_factorization_machine. Source: Baltrunas et al., "Frappe" (2015).
 
@@ -46,6 +46,11 @@ SETUPS: dict[str, dict[str, Any]] = {
     "2 workers and 2 servers, 4 shards": PROCESSES,
     "the same in `async`": {**PROCESSES, "mode": "async"},
 }
+#: In `sync`, the number of processes does not affect the loss, so it is measured only in the last two setups.
+ONLY_TIMED = [*SETUPS][:-2]
+
+#: Takes the number of epochs and a seed.
+Program = Callable[[int, int], Outcome]
 
 
 def read_frappe(file: Path) -> pd.DataFrame:
@@ -115,49 +120,66 @@ def has_same_bits_after_kills(folder: Path, ids: list[str]) -> bool:
     return disturbed.theta_sha256 == train_module(folder, ids, TIMED_EPOCHS, 0, workers=0).theta_sha256
 
 
-def compare(programs: dict[str, Callable[[int, int], Outcome]], runs: int) -> list[str]:
-    """Run the programs in turns, with a new seed each time, and return the table of their results."""
-    losses: dict[str, list[float]] = {name: [] for name in programs}
-    times: dict[str, list[float]] = {name: [] for name in programs}
-    for seed in range(runs):
+def in_turns(programs: dict[str, Program], epochs: int, seeds: int) -> dict[str, list[Outcome]]:
+    """Run every program with every seed."""
+    outcomes: dict[str, list[Outcome]] = {name: [] for name in programs}
+    for seed in range(seeds):
         for name, program in programs.items():
-            losses[name].append(program(EPOCHS, seed).log_loss)
-            times[name].append(program(TIMED_EPOCHS, seed).epoch_s)
-            print(f"{name}: log loss {losses[name][-1]:.4f}, {times[name][-1]:.2f} s", file=sys.stderr)
-    rows = [
-        [
-            name,
-            f"{statistics.median(losses[name]):.4f} ({min(losses[name]):.4f} to {max(losses[name]):.4f})",
-            f"{statistics.median(times[name]):.2f} ({min(times[name]):.2f} to {max(times[name]):.2f})",
-            f"{statistics.median(times[name]) / statistics.median(times[PLAIN]):.1f}",
-        ]
-        for name in programs
-    ]
-    return page.table(["", "test log loss", "processor time of an epoch, s", "ratio"], rows)
+            outcomes[name].append(program(epochs, seed))
+            print(f"{name}, seed {seed}: {outcomes[name][-1]}", file=sys.stderr)
+    return outcomes
+
+
+def loss_table(programs: dict[str, Program], seeds: int) -> list[str]:
+    """Return the mean losses. Many seeds are needed, because seeds differ more than the programs do."""
+    scored = {name: program for name, program in programs.items() if name not in ONLY_TIMED}
+    rows = []
+    for name, outcomes in in_turns(scored, EPOCHS, seeds).items():
+        losses = [each.log_loss for each in outcomes]
+        rows.append([name, f"{statistics.mean(losses):.4f}", f"{min(losses):.3f} to {max(losses):.3f}"])
+    return page.table([f"test log loss, {seeds} seeds", "mean", "range"], rows)
+
+
+def time_table(programs: dict[str, Program], runs: int) -> list[str]:
+    """Return the median times with their ranges."""
+    times = {name: [each.epoch_s for each in run] for name, run in in_turns(programs, TIMED_EPOCHS, runs).items()}
+    rows = []
+    for name, seconds in times.items():
+        median = statistics.median(seconds)
+        ratio = median / statistics.median(times[PLAIN])
+        rows.append([name, f"{median:.2f} ({min(seconds):.2f} to {max(seconds):.2f})", f"{ratio:.1f}"])
+    return page.table(["one epoch", "processor time, s", "ratio"], rows)
 
 
 def main() -> int:
     """Print the comparison. The exit status is 1 if kills have changed the result."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, help="has the Frappe files")
-    parser.add_argument("--runs", type=page.count, default=3, help="seeds of each program (default: %(default)s)")
+    parser.add_argument("--only", choices=["loss", "time"], help="measure only this")
+    parser.add_argument("--seeds", type=page.count, default=20, help="runs for the loss (default: %(default)s)")
+    parser.add_argument("--runs", type=page.count, default=5, help="runs for the time (default: %(default)s)")
     parser.add_argument("--write", action="store_true", help="update docs/performance.md")
     options = parser.parse_args()
-    environment = page.environment()
+    environment = f"PyTorch {torch.__version__}, {page.environment()}"
     train, test = (read_frappe(options.folder / f"frappe.{part}.libfm") for part in ("validation", "test"))
-    programs: dict[str, Callable[[int, int], Outcome]] = {PLAIN: partial(run_loop, train, test)}
+    programs: dict[str, Program] = {PLAIN: partial(run_loop, train, test)}
     if find_spec("torchrec"):
         programs[f"TorchRec {version('torchrec')}, one process"] = partial(run_loop, train, test, with_torchrec=True)
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
+    tables = {}
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary)
         ids = write_folder(folder, train, test)
         programs |= {name: partial(run_ours, folder, ids, settings) for name, settings in SETUPS.items()}
-        lines = [*compare(programs, options.runs), "", f"PyTorch {torch.__version__}, {environment}"]
+        if options.only != "time":
+            tables["deep-fm-loss"] = loss_table(programs, options.seeds)
+        if options.only != "loss":
+            tables["deep-fm-time"] = [*time_table(programs, options.runs), "", environment]
         is_same = has_same_bits_after_kills(folder, ids)
-    print(*lines, sep="\n")
+    for name, lines in tables.items():
+        print(*lines, "", sep="\n")
+        if options.write:
+            page.write_between(page.ROOT / "docs/performance.md", name, lines)
     print(f"After killing a worker and a server, the result has {'the same' if is_same else 'OTHER'} bits.")
-    if options.write:
-        page.write_between(page.ROOT / "docs/performance.md", "deep-fm", lines)
     return not is_same
 
 
