@@ -46,7 +46,7 @@ class DeepFM(torch.nn.Module):
 
 
 def day_of_clicks(day):
-    """Return the requests of one day. Every id is an angle, and users click on the ads that point their way."""
+    """Return the requests of one day. A click is likelier if the ids of user and ad are close as angles."""
     rng = np.random.default_rng(day)
     user, ad, site = rng.integers([USERS, ADS, SITES], size=(ROWS_PER_DAY, 3)).T
     position = rng.random(ROWS_PER_DAY)

@@ -1,7 +1,7 @@
 """Trains the example's DeepFM on the real Frappe rows, beside a plain PyTorch loop and, if it is installed, TorchRec.
 
-`python -m benchmarks.deep_fm.frappe FOLDER [--only loss] [--write]`. FOLDER has `frappe.validation.libfm`, which is used
-for training, and `frappe.test.libfm`. Both are in `data/frappe` of the GitHub repository
+`python -m benchmarks.deep_fm.frappe FOLDER [--only loss] [--write]`. FOLDER has `frappe.validation.libfm`, which is
+used for training, and `frappe.test.libfm`. Both are in `data/frappe` of the GitHub repository
 hexiangnan/neural_factorization_machine. Source: Baltrunas et al., "Frappe" (2015).
 
 For TorchRec, install `fbgemm-gpu-cpu`, then `torchrec` with `--no-deps`, and then its other requirements.

@@ -43,3 +43,9 @@ def test_the_keys_are_those_of_training(column: Any, ids: Any) -> None:
 def test_anything_but_exact_ids_of_a_named_column_is_refused(column: Any, ids: Any, message: str) -> None:
     with pytest.raises(ps.DataError, match=message):
         ps.hash_keys(column, ids)
+
+
+def test_a_boolean_has_the_same_key_in_every_format() -> None:
+    typed, *written = (ps.hash_keys("flag", ids) for ids in ([True, False], ["True", "False"], ["TRUE", "FALSE"]))
+    np.testing.assert_array_equal(written, [typed, typed])
+    assert len({*typed, *ps.hash_keys("flag", ["Truer", "truer"])}) == 4

@@ -187,7 +187,7 @@ class Own:
         ("logistic_regression", (X, Y * 0 + 1), (X, Y), r"does not know class 0"),
         ("mlp", (X, Y), (X, Y / 2), r"is values, but classes in the earlier data"),
         ("mlp", (X, Y), (X, np.where(Y, "yes", "no")), r"is text, but numbers in the earlier data"),
-        ("linear_regression", (X.toarray(), Y), (X.toarray()[:, 1:], Y), r"29 features, but training has 30"),
+        ("linear_regression", (X.toarray(), Y), (X.toarray()[:, 1:], Y), r"29 features, but the earlier data has 30"),
     ],
 )
 def test_what_a_model_cannot_learn_is_named(model: Any, first: Any, now: Any, message: str) -> None:

@@ -117,7 +117,7 @@ class JaxFunction(FrameworkModel):
         if batch.examples is None:
             check_table_batch(batch)
             if batch.hashed is not None:
-                raise ModelError("`hash` gives keys for embedding tables, which a JAX model lacks: use `categories`")
+                raise ModelError("JAX models do not support `hash`: use `categories`")
             x = batch.x
             y = batch.whole_labels if self.classifies(batch) else batch.y
         else:

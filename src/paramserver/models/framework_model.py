@@ -140,7 +140,7 @@ def check_table_batch(batch: Batch) -> None:
         )
     if batch.row_weights is not None:
         raise ModelError(
-            "the rows have weights, which the loss of a PyTorch or JAX model does not get: leave out weight and "
+            "the rows have weights, which PyTorch and JAX models do not support: leave out weight and "
             "class_weight. To weight classes, use an argument of the loss, such as pos_weight"
         )
 

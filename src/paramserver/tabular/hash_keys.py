@@ -18,7 +18,8 @@ from paramserver.wire.errors import DataError
 def hash_keys(column: str, ids: Any) -> NDArray[np.int64]:
     """Return the keys that `hash` gives to some ids of a column, for example to look up their embeddings.
 
-    A key depends only on the column's name and the id's text, so 7 and "7" have the same one.
+    A key depends only on the column's name and the id's text, so 7 and "7" have the same one. Every text has a key, so
+    a misspelt column is not an error. Give times as text, exactly as training has read them.
 
     Example:
         >>> import paramserver as ps
@@ -39,7 +40,7 @@ def hash_keys(column: str, ids: Any) -> NDArray[np.int64]:
     if not isinstance(column, str):
         raise DataError(f"column is {column!r}; its name is expected, as in result.data.columns")
     if isinstance(ids, str | bytes) or not hasattr(ids, "__len__") or len(getattr(ids, "shape", (0,))) != 1:
-        raise DataError(f"ids is {ids!r:.80}; a list or one column is expected, such as [7] for a single id")
+        raise DataError(f"ids is {ids!r:.80}; a list or one column is expected. For a single id, write [7]")
     if not len(ids):
         return np.empty(0, np.int64)
     [name] = clean_names([column])

@@ -27,7 +27,7 @@ from paramserver.torch.model.saved import adapt_module
 from paramserver.torch.model.state import set_state
 from paramserver.training.results.loading import Permission, load_trained, with_other_model
 from paramserver.training.results.result import Result
-from paramserver.training.settings.framework_names import TABLE_SETTINGS, with_canonical_names
+from paramserver.training.settings.framework_names import table_settings, with_canonical_names
 from paramserver.training.settings.given_shards import refuse_shards
 from paramserver.training.settings.private_calls import PrivateCall, check_separate, remember
 from paramserver.wire.errors import RequestError
@@ -83,9 +83,9 @@ def _reads_table(data: Any, settings: Mapping[str, Any]) -> bool:
     """Return whether data is read as for the built-in models: a name, or columns with a setting for tables."""
     if isinstance(data, str | Path):
         return True
-    if isinstance(data, tuple) and data and isinstance(data[0], np.ndarray) and settings.get("hash"):
-        return True
-    return is_table(data) and any(map(settings.get, TABLE_SETTINGS))
+    given = table_settings(settings)
+    is_array_pair = isinstance(data, tuple) and bool(data) and isinstance(data[0], np.ndarray)
+    return (is_array_pair and "hash" in given) or (is_table(data) and bool(given))
 
 
 def _as_examples(

@@ -33,7 +33,7 @@ def by_name() -> Any:
 
 @pytest.mark.parametrize("has_label", [True, False])
 def test_hash_by_number_finds_the_column_by_its_name_afterwards(tmp_path: Path, has_label: bool) -> None:
-    ps.train(CLICKS, LOG, label=0, hash=[3], ignore=[1], workers=0).save(tmp_path / "model")
+    ps.train(CLICKS, LOG, label=0, hash=range(3, 4), ignore=[1], workers=0).save(tmp_path / "model")
     new = LOG[["ad", "count", "clicked"] if has_label else ["ad", "count"]]
     np.testing.assert_array_equal(ps.load(tmp_path / "model").predict_proba(new), by_name())
 
@@ -89,8 +89,36 @@ def test_the_next_day_has_the_keys_of_the_first(tmp_path: Path) -> None:
     assert second.data.rows == 400
     assert second.data.notes == ()
     np.testing.assert_array_equal(second.theta["w.keys"], first.theta["w.keys"])
-    with pytest.raises(ps.RequestError, match="column '2' cannot be in `label` and in"):
-        ps.train(CLICKS, tmp_path / "2.txt", start=first, **settings | {"label": 2})
+    with pytest.raises(ps.RequestError, match="their number or the hashed ones differ"):
+        ps.train(CLICKS, tmp_path / "2.txt", start=first, **settings | {"ignore": []})
+
+
+def test_the_next_day_without_names_is_described_by_its_own_settings() -> None:
+    table = pd.DataFrame(RNG.normal(size=(200, 3)), columns=[*"yab"]).eval("y = a - 2 * b")
+    first = ps.train("linear_regression", table, label="y", workers=0)
+    rows = table.assign(w=1)[[*"abyw"]].to_numpy()
+    second = ps.train("linear_regression", rows, label=2, weight=3, start=first, learning_rate=0.001, workers=0)
+    np.testing.assert_allclose(second.predict(table[["a", "b"]]), table["y"], atol=0.05)
+
+
+def test_a_header_in_new_rows_is_not_predicted(tmp_path: Path) -> None:
+    train = without_header(tmp_path / "train.txt", LOG[2:])
+    LOG.to_csv(tmp_path / "named.csv", index=False)
+    result = ps.train(CLICKS, train, label=0, hash=[1, 2, 3], workers=0)
+    assert result.predict(tmp_path / "named.csv").tolist() == LOG["clicked"].tolist()
+
+    LOG[["clicked", "request", "ad"]].to_csv(tmp_path / "lacking.csv", index=False)
+    result = ps.train(CLICKS, train, columns=[*LOG], label=0, hash=[1, 2, 3], workers=0)
+    with pytest.raises(ps.DataError, match="column 'count' of the training data is missing"):
+        result.predict(tmp_path / "lacking.csv")
+
+
+def test_numbered_columns_that_pandas_has_selected_keep_their_meaning(tmp_path: Path) -> None:
+    train = without_header(tmp_path / "train.txt", LOG[2:])
+    result = ps.train(CLICKS, train, label=0, hash=[1, 3], ignore=[2], workers=0)
+    rows = pd.read_csv(train, sep="\t", header=None)
+    for new in (rows, rows[[0, 3, 2, 1]], rows[[3, 1]], rows[[1, 2, 3]].set_axis([0, 1, 2], axis=1)):
+        assert result.predict(new).tolist() == rows[0].tolist()
 
 
 def test_a_dense_model_reads_new_rows_as_in_training() -> None:
@@ -101,7 +129,7 @@ def test_a_dense_model_reads_new_rows_as_in_training() -> None:
     for new in (x, x[:, 1:], x[:, 2:]):
         np.testing.assert_allclose(model.predict(new), x[:, 0], atol=0.01)
     assert model.evaluate(x)["rmse"] < 0.01
-    with pytest.raises(ps.DataError, match=r"1 columns .* 4 as in training, or 3 without the label, or 2 for the feat"):
+    with pytest.raises(ps.DataError, match=r"4 \(as in training\) or 3 \(without the label\) or 2 \(only the feat"):
         model.predict(x[:, :1])
 
 

@@ -39,7 +39,7 @@ def is_noted(result: ps.Result) -> bool:
         (2**60 + np.arange(50), {"dtype": "float64"}, True),
         (10**9 + np.arange(50), {"dtype": "float64"}, False),
         (10**9 + np.arange(50), {"hash": ["item"]}, False),
-        (10**9 + np.arange(50), {"standardize": True}, False),
+        (10**9 + np.arange(50), {"standardize": True}, True),
         (10**9 + np.arange(50) / 3, {}, False),
         (2**24 - np.arange(50), {}, False),
     ],

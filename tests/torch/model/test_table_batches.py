@@ -98,7 +98,7 @@ def test_labels_fit_the_loss_as_in_a_plain_loop(loss: Any, outputs: int, labels:
     [
         (nn.BCEWithLogitsLoss(), 2 * LOG["clicked"] - 1, "a label is -1, but a binary loss needs labels from 0 to 1"),
         (nn.BCEWithLogitsLoss(), LOG["ad"], "the label has 4 classes, but a binary loss needs two"),
-        (nn.MSELoss(), LOG["ad"], "the label is text, but the loss is for values"),
+        (nn.MSELoss(), LOG["ad"], "the label is text, but this is a regression loss"),
         (nn.CrossEntropyLoss(), LOG["clicked"] / 2, "a label is 0.5, but the loss needs class numbers"),
     ],
 )
@@ -135,7 +135,10 @@ def test_independent_labels_have_their_own_probabilities() -> None:
 
 @pytest.mark.parametrize(
     ("loss", "message"),
-    [(nn.MSELoss(), "is for values"), (lambda out, y: (out[:, 0] - y).square().mean(), "logit or a probability")],
+    [
+        (nn.MSELoss(), "has a regression loss"),
+        (lambda out, y: (out[:, 0] - y).square().mean(), "logit or a probability"),
+    ],
 )
 def test_there_are_no_probabilities_unless_the_loss_defines_them(loss: Any, message: str) -> None:
     result = ps.train(nn.Linear(2, 1), NUMBERS, label="clicked", loss=loss, **SGD)
@@ -162,6 +165,23 @@ def test_a_key_beyond_an_embedding_is_explained(embedding: Any) -> None:
 def test_a_table_that_does_not_fit_the_module_is_explained(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ps.ModelError, match=message):
         train_clicks(nn.Sequential(nn.EmbeddingBag(2**53, 1, sparse=True, device="meta")), **settings)
+
+
+def test_a_forgotten_column_is_named() -> None:
+    with pytest.raises(ps.ModelError, match="gets the columns 'price', 'hour', 'request' as numbers"):
+        train_clicks(Clicks(), LOG.assign(request=1))
+
+
+def test_a_loss_that_compares_every_output_with_every_label_is_refused() -> None:
+    with pytest.raises(ps.ModelError, match="compares every output with every label"):
+        ps.train(nn.Linear(2, 1), NUMBERS, label=0, loss=lambda out, y: (out - y).square().mean(), **SGD)
+
+
+def test_the_logits_of_your_own_loss_are_not_scored_as_values() -> None:
+    def loss(output: Any, labels: Any) -> Any:
+        return nn.functional.binary_cross_entropy_with_logits(output[:, 0], labels)
+
+    assert [*train_clicks(Clicks(), loss=loss, test=LOG).metrics] == ["test_loss"]
 
 
 def test_the_next_day_needs_the_same_order_of_keys() -> None:

@@ -18,7 +18,7 @@ _NAMED_FILES = 5
 
 
 def data_paths(folder: str, paths: Collection[PurePath]) -> list[PurePath]:
-    """Return those of a folder's relative paths that hold data, unlike `_SUCCESS` and `_temporary/`.
+    """Return the relative paths of a folder's data files, skipping names such as `_SUCCESS` and `_temporary/`.
 
     Raises:
         DataError: if the folder is or contains a table whose files may be outdated.
@@ -64,7 +64,7 @@ def expand_matches(
 
 
 def is_selected(parts: Sequence[str], pattern: Sequence[str]) -> bool:
-    """Return whether a pattern matches a path or one of its folders. Both are given by level."""
+    """Return whether a pattern matches a path or one of its folders. Both are lists of path components."""
     if not pattern:
         return True
     if not parts:

@@ -27,7 +27,7 @@ _S3_ADVICE = " (check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT_
 
 
 class Listing(NamedTuple):
-    """What a name stands for."""
+    """The files that a path or a pattern matches."""
 
     files: list[DataFile]
     #: Whether the name is that of a folder, and not of a file or a pattern.

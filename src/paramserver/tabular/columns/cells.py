@@ -31,6 +31,8 @@ def string_array(*strings: str) -> Any:
 _NA_VALUES = string_array(*NA_VALUES)
 _EMPTY = pa.nulls(1, pa.string())[0]
 _FIRST_DAY, _SPACE = string_array("1970-01-01", " ")
+#: As pandas and R write them.
+_CAPITALISED_BOOLEANS = "True", "False", "TRUE", "FALSE"
 #: The types that are tried for text that is not numeric.
 NON_NUMERIC_TYPES = pa.bool_(), pa.timestamp("us"), pa.timestamp("us", "UTC")
 
@@ -127,6 +129,15 @@ def category_names(strings: Any) -> Any:
     if not (np.frombuffer(strings.buffers()[2] or b"", np.uint8) == ord(".")).any():
         return strings
     return pc.replace_substring_regex(strings, r"^(-?\d+)\.0+$", r"\1")
+
+
+def with_lowercase_booleans(strings: Any) -> Any:
+    """Return an Arrow array of text in which booleans from a csv file are spelt like those of a typed column."""
+    content = bytes(strings.buffers()[2] or b"")
+    # Searching for single bytes is so fast that other columns pay almost nothing.
+    if b"T" not in content and b"F" not in content:
+        return strings
+    return pc.if_else(pc.is_in(strings, string_array(*_CAPITALISED_BOOLEANS)), pc.ascii_lower(strings), strings)
 
 
 def text_bytes(strings: Any) -> tuple[NDArray[np.uint8], NDArray[np.int64], NDArray[np.int64]]:

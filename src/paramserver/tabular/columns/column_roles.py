@@ -28,6 +28,8 @@ UNNAMED_LABEL_PREFIX = "column "
 #: Stands for all features in `ColumnChoice.hash`.
 ALL_FEATURES = "*"
 
+_HEADER_ADVICE = "If the first line of a csv file is a row, name its columns in `columns`"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ColumnChoice:
@@ -153,14 +155,17 @@ class Columns:
         known = self.choice.known
         if known is None:
             roles = self._roles_from_choice()
+        elif self._has_names_of(known):
+            roles = self._roles_by_name(known)
+        elif self.choice.is_warm_start:
+            # These rows are training data, so the job's own settings describe them.
+            roles = self._roles_from_choice()
+            self._check_same_keys(roles, known)
         else:
-            is_by_name = self.has_header and (known.has_names or {*self.names} == {*known.columns})
-            roles = self._roles_by_name(known) if is_by_name else self._roles_by_position(known)
+            roles = self._roles_by_position(known)
+        if known is not None:
             roles = roles._replace(hashed=tuple(roles.features[index] for index in known.layout.hashed))
         self._check_distinct_names(roles)
-        if self.choice.is_warm_start:
-            uses = {"label": [roles.label], "weight": [roles.weight], "the earlier model's features": roles.features}
-            _check_no_role_conflict(self.origin, uses)
         return roles
 
     def layout(self, roles: Roles) -> pb.ColumnLayout:
@@ -186,12 +191,27 @@ class Columns:
         """Return whether features without names are listed by their numbers. Keys and partitions need a name."""
         return not self.has_header and bool(roles.hashed or self.partitions)
 
+    def _has_names_of(self, known: TrainingColumns) -> bool:
+        """Return whether the columns can be matched by name. A selection in pandas keeps their numbers."""
+        if known.has_names or not self.has_header:
+            return self.has_header
+        are_positions = self.names == [*map(str, range(len(self.names)))]
+        return known.layout.is_numbered and not are_positions and {*known.columns} <= {*self.names}
+
+    def _check_same_keys(self, roles: Roles, known: TrainingColumns) -> None:
+        hashed = {*map(roles.features.index, roles.hashed)}
+        if known.layout.hashed and (len(roles.features), hashed) != (len(known.columns), {*known.layout.hashed}):
+            raise DataError(
+                f"{self.origin}: the features {', '.join(roles.features)} are matched by position with those of the "
+                f"earlier model, {', '.join(known.columns)}, but their number or the hashed ones differ"
+            )
+
     def _check_distinct_names(self, roles: Roles) -> None:
         for name, count in Counter(self.names).items():
             if count > 1 and name in (*roles.features, roles.label):
                 raise DataError(
                     f"{self.origin}: {count} columns have the name {name!r}: give each its own, or leave them out: "
-                    f"ignore = [{name!r}]. If the first line of a csv file is a row, name its columns in `columns`"
+                    f"ignore = [{name!r}]. {_HEADER_ADVICE}"
                 )
 
     def _roles_from_choice(self) -> Roles:
@@ -214,7 +234,8 @@ class Columns:
             )
         hashed = features if [*choice.hash] == [ALL_FEATURES] else [self.find("hash", name) for name in choice.hash]
         if unused := {*hashed} - {*features}:
-            raise DataError(f"{self.origin}: column {min(unused)!r} is in `hash`, but is no feature")
+            why = ": it is the label" if min(unused) == label else ""
+            raise DataError(f"{self.origin}: column {min(unused)!r} is in `hash`, but is no feature{why}")
         return Roles(features, label, weight, tuple(dict.fromkeys(hashed)))
 
     def _roles_by_name(self, known: TrainingColumns) -> Roles:
@@ -228,7 +249,7 @@ class Columns:
             weight = self.find("weight", choice.weight)
         if not choice.has_label:
             return Roles(features, None, weight)
-        if label := self._first_of(_clean(choice.label), known.label):
+        if label := self._first_of(_clean(choice.label), known.label, known.label.removeprefix(UNNAMED_LABEL_PREFIX)):
             return Roles(features, label, weight)
         unused = {*features, *map(_clean, choice.ignore), weight}
         others = [name for name in self.names if name not in unused]
@@ -261,10 +282,6 @@ class Columns:
         if positions.label is not None:
             label = stored[positions.label]
         weight = stored[positions.weight] if choice.weight and positions.weight is not None else None
-        if choice.is_warm_start:
-            # These rows are training data, so the job's own numbers describe them.
-            label = self.find("label", choice.label) if choice.label else label
-            weight = self.find("weight", choice.weight) if choice.weight else None
         return Roles(tuple(features), label, weight)
 
     def _first_of(self, *names: str) -> str | None:
@@ -276,7 +293,8 @@ class Columns:
 
     def _missing_column_error(self, name: str, problem: str) -> DataError:
         hint = did_you_mean(name, self.names) or "."
-        return DataError(f"{self.origin}: {problem}{hint} Columns: {', '.join(self.names)}")
+        advice = f". {_HEADER_ADVICE}" if any(each.isdigit() for each in self.names) else ""
+        return DataError(f"{self.origin}: {problem}{hint} Columns: {', '.join(self.names)}{advice}")
 
 
 def _check_no_role_conflict(origin: str, uses: Mapping[str, Collection[str | None]]) -> None:
@@ -295,7 +313,7 @@ def _check_no_role_conflict(origin: str, uses: Mapping[str, Collection[str | Non
 def check_no_given_names(origin: str, choice: ColumnChoice) -> None:
     """Refuse `columns` for training data that is not csv."""
     if choice.columns and choice.known is None:
-        raise DataError(f"{origin} is not a csv file, and `columns` names only the columns of those: leave it out")
+        raise DataError(f"`columns` applies only to csv files, and {origin} is not a csv file: leave it out")
 
 
 def clean_names(names: Sequence[str]) -> list[str]:

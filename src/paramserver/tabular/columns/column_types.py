@@ -26,6 +26,7 @@ from paramserver.tabular.columns.cells import (
     to_floats,
     to_numpy,
     to_plain_array,
+    with_lowercase_booleans,
     with_nulls,
 )
 from paramserver.wire.errors import DataError
@@ -88,9 +89,10 @@ class ColumnConverter:
         if (bits := _EXACT_BITS.get(cells.type)) and (pc.max(pc.abs(cells)).as_py() or 0) > 2**bits:
             raise DataError(
                 f"{self._origin}: column {self.name!r} holds floats above 2**{bits}, so different ids may have been "
-                f"rounded to the same one. For `hash`, read it as text, in pandas with dtype={{{self.name!r}: str}}"
+                "rounded to the same one, which converting them to text does not undo. For `hash`, keep them as "
+                f"integers or text from the start, in pandas with dtype={{{self.name!r}: str}}"
             )
-        return category_names(as_text(self._convert(cells, place)))
+        return with_lowercase_booleans(category_names(as_text(self._convert(cells, place))))
 
     def holds_whole_numbers(self, cells: Any) -> bool:
         """Return whether an Arrow array holds integers, or csv text in which every cell is an integer."""

@@ -1,4 +1,4 @@
-"""Matches columns without names with those of the training data. Their number says which ones they are."""
+"""Matches unnamed columns with those of the training data. The number of columns determines their layout."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def match_positions(
     in_folders: Collection[int],
     had_names: bool,
 ) -> Positions:
-    """Return where the training data's columns are among `count` others.
+    """Return the position of each training column in data with `count` columns.
 
     Data with labels has all columns of the training data, in the same order. If the labels were given separately, they
     come last. New rows may also lack the label, or have only the features.
@@ -64,10 +64,11 @@ def match_positions(
     fitting = [form for form in forms if len(form) == count]
     if not fitting:
         raise _count_error(origin, count, [*map(len, forms)])
-    if had_names and fitting[0] != fitting[-1]:
+    # A model that was trained without names must accept its own training data.
+    if fitting[0] != fitting[-1] and (had_names or count != width):
         raise DataError(
             f"{origin}: the columns have no names, and may be in the order of the training data or in that of "
-            "`features`: give them their names"
+            "`features`: " + ("add column names" if had_names else "give all columns, including the label")
         )
     position = {each: number for number, each in enumerate(fitting[0])}
     return Positions(
@@ -86,12 +87,10 @@ def _feature_positions(layout: pb.ColumnLayout, features: int) -> list[int]:
 
 
 def _count_error(origin: str, count: int, widths: list[int]) -> DataError:
-    if len(widths) == 1:
-        expected = f"{widths[0]} are expected, with the label, as in training"
-    else:
-        meanings = ("as in training", "without the label", "for the features alone")
-        by_width: dict[int, str] = {}
-        for width, meaning in zip(widths, meanings, strict=True):
-            by_width.setdefault(width, f"{width} {meaning}")
-        expected = f"expected are {', or '.join(by_width.values())}"
-    return DataError(f"{origin}: {count} columns found, which are matched by position; {expected}")
+    meanings = ["as in training, with the label"]
+    if len(widths) > 1:
+        meanings = ["as in training", "without the label", "only the features"]
+    by_width: dict[int, str] = {}
+    for width, meaning in zip(widths, meanings, strict=True):
+        by_width.setdefault(width, f"{width} ({meaning})")
+    return DataError(f"{origin}: {count} unnamed columns found, but {' or '.join(by_width.values())} are expected")

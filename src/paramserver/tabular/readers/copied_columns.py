@@ -137,7 +137,7 @@ def _type_in_file(table: ColumnTable, opened: TableFile, name: str) -> Any:
 
 
 def _common_type(origin: str, name: str, examples: Mapping[Any, str]) -> Any:
-    """Return a type that holds all values of these types, which are given with a file that has each."""
+    """Return a type that holds all values of these types. Each type is paired with a file that uses it."""
     if len(examples) <= 1:
         return next(iter(examples), pa.null())
     types = {*map(_value_type, examples)}

@@ -1,4 +1,4 @@
-"""Finds columns whose whole numbers a model would get rounded. If they are ids, different ones become equal."""
+"""Finds columns of integers that lose precision in the job's dtype. If they are ids, distinct ones may be merged."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
+from paramserver.models.built_in import BUILT_IN
 from paramserver.tabular.source import Source
 from paramserver.tabular.sparse import Features
 from paramserver.wire.errors import how_to_set
@@ -16,11 +17,13 @@ _MAX_EXACT_WHEN_READ = 2**53
 
 
 def rounding_notes(job: Job, source: Source, blocks: Iterable[Features]) -> dict[int, str]:
-    """Return a warning, by column, for the features of which these rows of a source have rounded whole numbers."""
+    """Return a warning, by column, for each feature whose integers are rounded in these rows of a source."""
     dtype = np.dtype(job.train.dtype)
     x = source.unchecked.x
-    # A private job can neither hash nor standardise, and has its own note on large values.
-    if job.data.standardize or job.privacy is not None or not isinstance(x, np.ndarray) or x.dtype == np.float32:
+    # A private job cannot hash, and has its own note on large values. A built-in model never takes a number for an id,
+    # and scaling keeps the differences that matter to it.
+    is_harmless = job.privacy is not None or (job.data.standardize and job.task.use in BUILT_IN)
+    if is_harmless or not isinstance(x, np.ndarray) or x.dtype == np.float32:
         return {}
     limit = 2 ** (np.finfo(dtype).nmant + 1)
     rounded = set[int]()
@@ -34,9 +37,9 @@ def rounding_notes(job: Job, source: Source, blocks: Iterable[Features]) -> dict
                 is_changed = (values.astype(dtype) != values) | (np.abs(values) >= _MAX_EXACT_WHEN_READ)
             if is_changed.any() and not (values % 1).any():
                 rounded.add(column)
+    advice = "" if job.data.standardize else f". If they are amounts, set {how_to_set('data.standardize', True)}"
     return {
         column: f"{source.describe_column(column)} has whole numbers above {limit:,}, which {dtype} rounds. If they "
-        f"are ids, different ones become equal: name the column in `hash`. If they are amounts, set "
-        f"{how_to_set('data.standardize', True)}"
+        f"are ids, distinct ones may be merged: name the column in `hash`{advice}"
         for column in sorted(rounded)
     }

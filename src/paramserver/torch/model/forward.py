@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import re
 import warnings
 from collections.abc import Mapping, Set
 from typing import Any
@@ -12,19 +11,13 @@ import torch
 
 from paramserver.models.examples import tree_map
 from paramserver.torch.model.layers import without_compiler
-from paramserver.torch.model.table_batches import TableInputs
+from paramserver.torch.model.table_batches import TableInputs, explain_error
 from paramserver.wire.errors import ModelError
 
 #: Maximum error from casting float64 values to the module's precision, relative to their standard deviation.
 _MAX_CAST_ERROR = 0.001
 #: The relative error of sums in float64.
 _FLOAT64_TOLERANCE = 1e-12
-#: What `Embedding`, `EmbeddingBag` and `StandIn` say about an index that is too large.
-_BEYOND_EMBEDDING = re.compile(
-    r"out of range in self|num_embeddings|not in the valid range|is out of range for .*, which has \d+ rows"
-)
-#: What they say about indices that are not integers.
-_FLOAT_INDICES = re.compile(r"'indices' to have one of the following scalar types|int64 or int32 is expected")
 
 
 class Forward:
@@ -75,17 +68,9 @@ class Forward:
         try:
             return self._module(*arguments)
         except (IndexError, RuntimeError) as error:
-            if _FLOAT_INDICES.search(str(error)):
-                raise ModelError(
-                    f"an embedding got floats: {error}. Name the columns of ids in `hash`, which gives them to the "
-                    "module as int64 keys"
-                ) from error
-            if inputs.keys is None or not _BEYOND_EMBEDDING.search(str(error)):
-                raise
-            raise ModelError(
-                f"a key is beyond the size of an embedding: {error}. The keys of hashed columns are whole numbers "
-                'below 2**53: use Embedding(2**53, dim, sparse=True, device="meta"), or look up keys % num_embeddings'
-            ) from error
+            if explanation := explain_error(error, inputs):
+                raise ModelError(explanation) from error
+            raise
 
     def _warn_of_unused(self, names: Set[str]) -> None:
         """Warn once about columns that the module does not take. Hugging Face datasets often have some."""
@@ -142,8 +127,8 @@ def _warn_of_rounded_ids(tensor: torch.Tensor, moved: torch.Tensor) -> None:
     is_rounded = (moved.to(tensor) != tensor).any(dim=0) & (tensor == tensor.round()).all(dim=0)
     for column in is_rounded.nonzero()[:1, 0].tolist():
         warnings.warn(
-            f"column {column} of the examples has whole numbers that the {str(moved.dtype).removeprefix('torch.')} of "
-            "the module rounds. If they are ids, different ones become equal: give them as a separate int64 tensor, "
-            "or give a table and name the column in `hash`",
+            f"column {column} of the examples has integers that are too large for "
+            f"{str(moved.dtype).removeprefix('torch.')}. If they are ids, distinct ones may be merged: give them as a "
+            "separate int64 tensor, or give a table and name the column in `hash`",
             stacklevel=1,
         )

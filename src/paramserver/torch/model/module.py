@@ -372,7 +372,7 @@ class TorchModule(FrameworkModel):
         return as_numpy(probabilities_of(self._outputs(params, batch), self._objective.output_kind))
 
     def classifies(self, batch: Batch) -> bool:
-        """Return whether the targets are classes. For a table, the loss knows better than the type of the labels."""
+        """Return whether the targets are classes. For a table, the loss decides, and not the type of the labels."""
         kind = self._objective.output_kind
         return super().classifies(batch) if batch.examples is not None or kind == "unknown" else kind != "values"
 

@@ -23,7 +23,7 @@ from paramserver.torch.model.outputs import (
     output_kind,
     probabilities_of,
 )
-from paramserver.torch.model.table_batches import TableInputs, fitted_labels
+from paramserver.torch.model.table_batches import TableInputs, check_no_broadcast, fitted_labels
 from paramserver.wire.errors import ModelError
 
 #: The number of rows of a block, and a function that returns its inputs and its target.
@@ -59,6 +59,7 @@ class Objective:
         self.loss = loss
         self.amp = amp
         self.metrics = metrics or {}
+        self._are_shapes_checked = False
 
     @property
     def output_kind(self) -> OutputKind:
@@ -95,6 +96,7 @@ class Objective:
             output = forward(inputs)
             if isinstance(inputs, TableInputs) and (tensor := output_tensor(output)) is not None:
                 target = fitted_labels(target, tensor, self.output_kind)
+                self._check_shapes(tensor, target)
             loss, stated = split_loss(output if self.loss is None else self.loss(output, target))
         loss = _loss_from_module(loss) if self.loss is None else loss
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
@@ -102,6 +104,11 @@ class Objective:
             raise ModelError(f"the loss is of {description}; a single number is expected, such as loss.mean()")
         denominator = self._count_targets(target) if stated is None else checked_denominator(stated)
         return Computed(loss, denominator, output, target)
+
+    def _check_shapes(self, output: torch.Tensor, labels: torch.Tensor) -> None:
+        if not self._are_shapes_checked and self.loss is not None and output.shape == (*labels.shape, 1):
+            check_no_broadcast(self.loss, labels)
+        self._are_shapes_checked = True
 
     def _count_targets(self, target: Any) -> float | None:
         """Return the denominator of PyTorch's `CrossEntropyLoss` or `NLLLoss`; None for any other loss."""
@@ -145,11 +152,14 @@ class Objective:
         outputs = []
         targets = []
         for rows, load in blocks:
-            loss, size, output, target = self.compute(forward, *load())
+            inputs, given = load()
+            loss, size, output, target = self.compute(forward, inputs, given)
             if size := rows if size is None else size:
                 losses.append(float(loss.detach()))
                 sizes.append(size)
-            if (predicted := self._extract_predictions(output, target)) is not None:
+            # With the user's own loss and a table's integer labels, a single output may be a value or a logit.
+            is_unclear = self.output_kind == "unknown" and target is not given and not given.is_floating_point()
+            if not is_unclear and (predicted := self._extract_predictions(output, target)) is not None:
                 predictions.append(predicted)
             if self.metrics:
                 outputs.append(output)

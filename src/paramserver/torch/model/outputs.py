@@ -54,7 +54,7 @@ def probabilities_of(output: torch.Tensor, kind: OutputKind) -> torch.Tensor:
         no, yes = ((-output).sigmoid(), output.sigmoid()) if kind == "logit" else (1 - output, output)
         return torch.stack([no.ravel(), yes.ravel()], dim=1) if has_one_number_per_row(output) else yes
     if kind == "values":
-        raise ModelError("the loss of this module is for values, so there are no probabilities: use predict")
+        raise ModelError("this module has a regression loss, so there are no probabilities: use predict")
     if has_one_number_per_row(output):
         raise ModelError(
             "the module has one output, and its loss does not say whether that is a logit or a probability: convert "

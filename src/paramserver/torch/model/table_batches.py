@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import math
+import re
+import warnings
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -9,9 +13,17 @@ import torch
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
+from paramserver.models.denominators import split_loss
 from paramserver.models.framework_model import check_table_batch
 from paramserver.torch.model.outputs import THRESHOLDS, OutputKind, has_one_number_per_row
-from paramserver.wire.errors import DataError
+from paramserver.torch.model.random_numbers import seeded
+from paramserver.wire.errors import DataError, ModelError
+
+#: What `Embedding`, `EmbeddingBag` and `StandIn` say about an index that is too large, or is not an integer.
+_BEYOND_EMBEDDING = re.compile(r"out of range in self|num_embeddings|not in the valid range|, which has \d+ rows")
+_FLOAT_INDICES = re.compile(r"'indices' to have one of the following scalar types|int64 or int32 is expected")
+#: What `Linear` says about inputs of another width.
+_OTHER_WIDTH = "shapes cannot be multiplied"
 
 
 class TableInputs(NamedTuple):
@@ -46,6 +58,24 @@ def _columns_as_tensor(x: NDArray[Any], columns: list[int], dtype: Any) -> torch
     return torch.from_numpy(x.take(columns, axis=1).astype(dtype))
 
 
+def explain_error(error: Exception, inputs: TableInputs) -> str:
+    """Return what a module's error means for a table; empty if it may have nothing to do with the table."""
+    text = str(error)
+    if _FLOAT_INDICES.search(text):
+        return f"an embedding got floats: {text}. Name the columns of ids in `hash`, to get them as int64 keys"
+    if inputs.keys is not None and _BEYOND_EMBEDDING.search(text):
+        return (
+            f"a key is beyond the size of an embedding: {text}. The keys of hashed columns are whole numbers below "
+            '2**53: use Embedding(2**53, dim, sparse=True, device="meta"), or look up keys % num_embeddings'
+        )
+    if inputs.number_names and _OTHER_WIDTH in text:
+        return (
+            f"a layer got inputs of another size: {text}. The module gets the columns {inputs.number_names:.200} as "
+            "numbers. If it does not expect them all, leave some out with `ignore`"
+        )
+    return ""
+
+
 def table_labels(batch: Batch, kind: OutputKind) -> torch.Tensor:
     """Return the labels of a batch: int64 if they are whole numbers or the loss needs classes, and otherwise floats.
 
@@ -54,7 +84,7 @@ def table_labels(batch: Batch, kind: OutputKind) -> torch.Tensor:
     """
     labels = batch.whole_labels if batch.kind == "classes" else batch.y
     if kind == "values" and batch.classes:
-        raise DataError("the label is text, but the loss is for values: use a loss such as CrossEntropyLoss")
+        raise DataError("the label is text, but this is a regression loss: use a loss such as CrossEntropyLoss")
     if kind in THRESHOLDS and batch.classes > 2:
         raise DataError(f"the label has {batch.classes} classes, but a binary loss needs two: use CrossEntropyLoss")
     if kind in THRESHOLDS and (wrong := labels[(labels < 0) | (labels > 1)]).size:
@@ -76,3 +106,28 @@ def fitted_labels(labels: torch.Tensor, output: torch.Tensor, kind: OutputKind) 
     labels = labels.to(torch.promote_types(output.dtype, torch.float32))
     # Without this, MSELoss would compare every output with every label.
     return labels[:, None] if kind != "unknown" and output.shape == (*labels.shape, 1) else labels
+
+
+def check_no_broadcast(loss: Callable[[Any, Any], Any], like: torch.Tensor) -> None:
+    """Refuse a loss that compares every output of shape (n, 1) with every label of shape (n,).
+
+    Such a loss depends on the labels, but not on their order. `like` has the dtype and the device of the outputs.
+
+    Raises:
+        ModelError: if three made-up rows show this.
+    """
+    output = like.new_tensor([[0.1], [0.4], [0.9]])
+    values = []
+    for labels in ([0, 0, 1], [1, 0, 0], [1, 1, 0]):
+        try:
+            with seeded(0), torch.no_grad(), warnings.catch_warnings(action="ignore"):
+                values.append(float(split_loss(loss(output, like.new_tensor(labels)))[0]))
+        except Exception:
+            # The loss may need real rows, and training reports its errors.
+            return
+    first, reordered, other = values
+    if math.isclose(first, reordered, rel_tol=1e-5) and not math.isclose(first, other, rel_tol=1e-5):
+        raise ModelError(
+            "the module returns the shape (n, 1) and the labels have the shape (n,), so the loss compares every output "
+            "with every label: return output[:, 0] from the module, or use that in the loss"
+        )

@@ -51,7 +51,7 @@ def check_destination(out: Path, data: Any) -> None:
     """Check that predictions for this data may be written to a file.
 
     Raises:
-        RequestError: if its name promises another format, or it would replace or join the files of the data.
+        RequestError: if its suffix is unsupported, or it would overwrite or become part of the input.
     """
     if out.suffix.lower() in _REFUSED_SUFFIXES.split():
         raise RequestError(

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from paramserver.wire.errors import JobError
-from paramserver.wire.job.keywords import KEYWORDS, add_keywords
+from paramserver.wire.job.keywords import KEYWORDS, add_keywords, to_job_value
 from paramserver.wire.job.setting import JOB, MODEL, MODULE
 
 #: Advice for common arguments that `train` does not have. Advice that suits programs too is in `wire.job.keywords`.
@@ -25,8 +25,13 @@ FAMILIAR_NAMES = {
     "quantile": "a quantile loss needs a model of your own, see docs/extending.md#your-own-model",
     **dict.fromkeys(("noise", "clip", "delta"), "it is a key of privacy, as in privacy={'noise': 1.1, 'clip': 1.0}"),
 }
-#: The settings that apply only to tables.
-TABLE_SETTINGS = [name for name, key in KEYWORDS.items() if key.declared.kinds & JOB == MODEL]
+
+
+def table_settings(settings: Mapping[str, Any]) -> set[str]:
+    """Return the settings that apply only to tables, except those that have their default."""
+    keys = {name: KEYWORDS[name] for name in settings.keys() & KEYWORDS.keys()}
+    for_tables = [name for name, key in keys.items() if key.declared.kinds & JOB == MODEL]
+    return {name for name in for_tables if to_job_value(settings[name]) not in (None, keys[name].default)}
 
 
 def with_canonical_names(settings: Mapping[str, Any], reads_table: bool = False) -> dict[str, Any]:

@@ -115,6 +115,7 @@ def to_job_value(value: Any) -> Any:
     """Convert numpy numbers, tuples and paths to the types of a job file."""
     if isinstance(value, np.generic):
         return value.item()
-    if isinstance(value, tuple | np.ndarray):
+    # The last test is for the columns of pandas.
+    if isinstance(value, tuple | range | np.ndarray) or hasattr(value, "to_list"):
         return [to_job_value(item) for item in value]
     return str(value) if isinstance(value, Path) else value

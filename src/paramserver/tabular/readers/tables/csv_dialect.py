@@ -5,9 +5,11 @@ from __future__ import annotations
 import csv
 import io
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import islice
 from typing import NamedTuple
+
+from paramserver.tabular.columns.cells import NA_VALUES
 
 #: Ties go to the earlier delimiter: text often contains commas, but seldom the others.
 DELIMITERS = "\t;|,"
@@ -34,6 +36,9 @@ ARFF = re.compile(r"(?:%.*\n|\r?\n)*@relation\s", re.IGNORECASE)
 SAMPLE_ROWS = 100
 YEARS = range(1900, 2101)
 
+#: Takes the first row and those below it, and returns whether the first is a header.
+HeaderRule = Callable[[Sequence[str], Sequence[Sequence[str]]], bool]
+
 
 class Dialect(NamedTuple):
     """How to split the text of a file into rows and cells."""
@@ -51,13 +56,13 @@ class Dialect(NamedTuple):
     is_foreign: bool
 
 
-def sniff(text: str, named: Collection[str] | None = (), header: Collection[str] | None = None) -> Dialect | None:
+def sniff(text: str, named: Collection[str] | None = (), has_header: HeaderRule | None = None) -> Dialect | None:
     """Return the dialect of a file from its first rows; None if it has none.
 
     Args:
         text: the beginning of the file.
         named: column names known from the user, another file or the training data; None if these have no header.
-        header: if given, the first row is a header only if it has all these names, and never if there are none.
+        has_header: replaces the guess whether the first row is a header.
     """
     lines = [*io.StringIO(text, newline="")]
     above = next((number for number, line in enumerate(lines) if not ABOVE.fullmatch(line)), len(lines))
@@ -70,17 +75,14 @@ def sniff(text: str, named: Collection[str] | None = (), header: Collection[str]
         splits = {" ": spaced}
     header_lines, first = splits[delimiter][0]
     rows = [cells for _, cells in splits[delimiter] if len(cells) == len(first)]
-    if header is None:
-        has_header = _has_header(first, rows[1:], named)
-    else:
-        has_header = bool(header) and {*header} <= {*map(str.strip, first)}
+    is_header = _has_header(first, rows[1:], named) if has_header is None else has_header(first, rows[1:])
     comma = QUOTED_COMMA if delimiter == "," else DECIMAL_COMMA
     return Dialect(
         delimiter,
         "," if any(comma.fullmatch(cell) for row in rows for cell in row) else ".",
-        tuple(first) if has_header else (),
+        tuple(first) if is_header else (),
         len(first),
-        above + header_lines * has_header,
+        above + header_lines * is_header,
         any(re.match(pattern, lines[above]) for pattern in NOT_CSV) or bool(ARFF.match(text)),
     )
 
@@ -133,6 +135,27 @@ def _has_header(first: Sequence[str], below: Sequence[Sequence[str]], named: Col
         min_headings = 2 if words or not first[0] else 3
         return len(headings) >= min_headings
     return all(map(is_year, headings)) and not any(is_year(row[index]) for row in below for index in numbers)
+
+
+def has_names(names: Collection[str], first: Sequence[str], _below: Sequence[Sequence[str]]) -> bool:
+    """Return whether the first row has most of these names, or consists mostly of them."""
+    return 2 * len({*map(str.strip, first)} & {*names}) > min(len(first), len(names))
+
+
+def has_clear_header(names: Collection[str], first: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
+    """Return whether a file has a header, although the training data or its other files have none.
+
+    Unless it has the known names, a header has no number, and one of its words has only numbers below it.
+    """
+    if has_names(names, first, below):
+        return True
+    if any(map(NUMBER.fullmatch, first)):
+        return False
+    for index, word in enumerate(first):
+        cells = [row[index] for row in below if row[index].strip()]
+        if word.strip() not in NA_VALUES and cells and all(map(NUMBER.fullmatch, cells)):
+            return True
+    return False
 
 
 def is_year(cell: str) -> bool:

@@ -6,7 +6,7 @@ import csv
 import io
 from collections.abc import Collection, Generator, Iterator, Sequence
 from contextlib import closing, suppress
-from functools import cached_property
+from functools import partial
 from itertools import islice
 from typing import Any, cast
 
@@ -19,7 +19,14 @@ from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import ColumnChoice, clean_names
 from paramserver.tabular.columns.column_types import ColumnConverter
 from paramserver.tabular.readers.tables.column_table import ColumnTable, TableFile
-from paramserver.tabular.readers.tables.csv_dialect import NUMBER, is_year, sniff
+from paramserver.tabular.readers.tables.csv_dialect import (
+    NUMBER,
+    HeaderRule,
+    has_clear_header,
+    has_names,
+    is_year,
+    sniff,
+)
 from paramserver.tabular.readers.tables.streams import open_content
 from paramserver.tabular.readers.unsupported import unsupported
 from paramserver.tabular.source import row_locator
@@ -41,23 +48,19 @@ class CsvTable(ColumnTable):
         first = self.first
         if file == first.file:
             return first
-        header = self._header
-        if header is None and first.is_csv_without_header:
-            header = ()
-        return CsvFile(file, first.names, header, self.choice)
+        has_header = self._header_rule(first.is_csv_without_header)
+        return CsvFile(file, first.names, has_header, self.choice)
 
-    @cached_property
-    def _header(self) -> Collection[str] | None:
-        """The names that make a first line a header, if the files are expected to have none. Otherwise None."""
+    def _header_rule(self, first_file_has_none: bool = False) -> HeaderRule | None:
+        """Return how to recognise a header if the files are expected to have none; None if nothing is known."""
         given = clean_names(self.choice.columns)
         known = self.choice.known
-        if known is None:
-            return given or None
-        if not known.has_names:
-            return given if given or known.layout.is_csv_without_header else None
-        if given:
-            return [name for name in given if name in known.columns]
-        return known.columns if known.layout.is_csv_without_header else None
+        if known is None and given:
+            return partial(has_names, given)
+        if not (given or first_file_has_none or (known is not None and known.layout.is_csv_without_header)):
+            return None
+        trained = [*known.columns, known.label] if known is not None and known.has_names else []
+        return partial(has_clear_header, given or trained)
 
     def _open_first(self, file: DataFile) -> CsvFile:
         choice = self.choice
@@ -65,7 +68,7 @@ class CsvTable(ColumnTable):
         named: Collection[str] | None = [key for key in keys if key and not key.removeprefix("-").isdigit()]
         if choice.known is not None:
             named = [*choice.known.columns, choice.known.label] if choice.known.has_names else None
-        first = CsvFile(file, named, self._header, choice)
+        first = CsvFile(file, named, self._header_rule(), choice)
         if first.is_empty and file == self.files[-1]:
             raise DataError(f"{file}: the file is empty; at least one row is expected")
         if not first.is_empty and len(first.names) == 1 and choice.has_label:
@@ -79,21 +82,21 @@ class CsvTable(ColumnTable):
 
 
 class CsvFile(TableFile):
-    """A csv file; for `named` and `header`, see `sniff`.
+    """A csv file; for `named` and `has_header`, see `sniff`.
 
     Raises:
         DataError: if it is not a csv file, or `choice.columns` does not fit it.
     """
 
     def __init__(
-        self, file: DataFile, named: Collection[str] | None, header: Collection[str] | None, choice: ColumnChoice
+        self, file: DataFile, named: Collection[str] | None, has_header: HeaderRule | None, choice: ColumnChoice
     ) -> None:
         with open_content(file, SNIFF_BYTES // 4) as content:
             head = content.read(SNIFF_BYTES)
         # The last row may not be complete.
         head = head if len(head) < SNIFF_BYTES else head[: head.rfind(b"\n") + 1]
         try:
-            dialect = sniff(head.decode("utf-8-sig"), named, header)
+            dialect = sniff(head.decode("utf-8-sig"), named, has_header)
         except UnicodeDecodeError as error:
             line = head.count(b"\n", 0, error.start) + 1
             raise _not_utf8(f"{file}:{line}") from None
@@ -110,7 +113,7 @@ class CsvFile(TableFile):
         super().__init__(file, names or [*map(str, range(dialect.width))])
         self.has_header = bool(names)
         self.is_csv_without_header = not dialect.names
-        if header is None and any(NUMBER.fullmatch(name) and not is_year(name) for name in dialect.names):
+        if has_header is None and any(NUMBER.fullmatch(name) and not is_year(name) for name in dialect.names):
             self.notes = (
                 f"{file.name}: the first line, {dialect.delimiter.join(dialect.names)}, is read as the header. If it "
                 "is a row, name the columns in `columns`",

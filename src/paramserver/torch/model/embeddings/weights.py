@@ -72,7 +72,7 @@ def _describe(name: str, parameter: torch.nn.Parameter, layers: list[torch.nn.Mo
 
 
 def is_created_on_meta(parameter: torch.nn.Parameter) -> bool:
-    """Return whether the user has put a weight on the meta device, and not `copy_without_rows`."""
+    """Return whether the user, rather than `copy_without_rows`, has put a weight on the meta device."""
     return parameter.is_meta and not hasattr(parameter, _DROPPED)
 
 
