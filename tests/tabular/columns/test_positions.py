@@ -156,3 +156,15 @@ def test_columns_must_fit_a_csv_file(tmp_path: Path) -> None:
     for data in (LOG, tmp_path / "log.parquet"):
         with pytest.raises(ps.RequestError, match="is not a csv file"):
             ps.train(CLICKS, data, label="clicked", columns=[*"abcd"], workers=0)
+
+
+def test_an_id_above_one_that_consists_of_digits_is_not_a_header(tmp_path: Path) -> None:
+    train = without_header(tmp_path / "train.txt", LOG[["clicked", "ad", "ad"]][2:])
+    (tmp_path / "new.txt").write_text("68fd1e64\t80e26c9b\n05db9164\t38247450\n", encoding="utf-8")
+    assert len(ps.train(CLICKS, train, label=0, hash=[1, 2], workers=0).predict(tmp_path / "new.txt")) == 2
+
+
+def test_the_next_day_keeps_the_position_of_the_label(tmp_path: Path) -> None:
+    file = without_header(tmp_path / "rows.txt", pd.DataFrame(RNG.normal(size=(50, 3))))
+    first = ps.train("linear_regression", file, label=0, workers=0)
+    assert ps.train("linear_regression", file, start=first, workers=0).data.label == "column 0"

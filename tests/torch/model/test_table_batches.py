@@ -172,9 +172,25 @@ def test_a_forgotten_column_is_named() -> None:
         train_clicks(Clicks(), LOG.assign(request=1))
 
 
-def test_a_loss_that_compares_every_output_with_every_label_is_refused() -> None:
+@pytest.mark.filterwarnings("ignore:Using a target size")
+@pytest.mark.parametrize(
+    "loss", [lambda out, y: (out - (y + 1).log()).square().mean(), lambda out, y: nn.functional.l1_loss(out.exp(), y)]
+)
+def test_a_loss_that_compares_every_output_with_every_label_is_refused(loss: Any) -> None:
     with pytest.raises(ps.ModelError, match="compares every output with every label"):
-        ps.train(nn.Linear(2, 1), NUMBERS, label=0, loss=lambda out, y: (out - y).square().mean(), **SGD)
+        ps.train(nn.Linear(2, 1), NUMBERS, label=-1, loss=loss, **SGD)
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda out, y: nn.functional.l1_loss(out[:, 0] + 3.5, y),
+        lambda out, y: (out - y[:, None]).square().mean(),
+        lambda out, y: ((out - out[:, 0]).sigmoid() * (y[:, None] < y)).mean(),
+    ],
+)
+def test_a_loss_that_reshapes_or_ranks_the_outputs_is_accepted(loss: Any) -> None:
+    assert ps.train(nn.Linear(2, 1), NUMBERS, label=0, loss=loss, shards=1, **SGD).steps == 5
 
 
 def test_the_logits_of_your_own_loss_are_not_scored_as_values() -> None:

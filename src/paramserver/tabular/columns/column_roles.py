@@ -79,6 +79,11 @@ class TrainingColumns:
         """Whether the features had names, and not only numbers."""
         return bool(self.columns) and self.features in (0, len(self.columns)) and not self.layout.is_numbered
 
+    def has_numbers(self, width: int) -> bool:
+        """Return whether other data with this many columns must have a column of numbers."""
+        has_numeric_feature = (self.features or len(self.columns)) > len({*self.kinds, *self.layout.hashed})
+        return has_numeric_feature or (width == self.layout.width and not self.has_text_label)
+
 
 class Roles(NamedTuple):
     """The names of the columns that are used."""
@@ -223,7 +228,8 @@ class Columns:
         label = None
         if choice.has_label:
             free = [name for name in remaining if name not in (*chosen, *self.partitions)] or self.names
-            label = self.find("label", choice.label) if choice.label else free[-1]
+            wanted = choice.label or self._earlier_label()
+            label = self.find("label", wanted) if wanted else free[-1]
         _check_no_role_conflict(
             self.origin, {"label": [label], "weight": [weight], "ignore": ignored, "features": chosen}
         )
@@ -237,6 +243,14 @@ class Columns:
             why = ": it is the label" if min(unused) == label else ""
             raise DataError(f"{self.origin}: column {min(unused)!r} is in `hash`, but is no feature{why}")
         return Roles(features, label, weight, tuple(dict.fromkeys(hashed)))
+
+    def _earlier_label(self) -> str:
+        """Return the number of the label in the earlier data of a warm start; empty if it does not apply here."""
+        known = self.choice.known
+        if known is None or not known.layout.HasField("label"):
+            return ""
+        is_alike = not known.has_names or known.layout.width == len(self.names) - len(self.partitions)
+        return str(known.layout.label) if is_alike else ""
 
     def _roles_by_name(self, known: TrainingColumns) -> Roles:
         """Find the columns by their names in the training data."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,6 +15,7 @@ from paramserver.models.denominators import checked_denominator, split_loss
 from paramserver.models.framework_model import scores_of
 from paramserver.models.scores import Scores, with_denominator
 from paramserver.torch.cross_entropy import UNEVEN, backward_is_uneven
+from paramserver.torch.model.broadcasting import RefusingBroadcast
 from paramserver.torch.model.examples import split
 from paramserver.torch.model.forward import Forward
 from paramserver.torch.model.outputs import (
@@ -23,7 +25,7 @@ from paramserver.torch.model.outputs import (
     output_kind,
     probabilities_of,
 )
-from paramserver.torch.model.table_batches import TableInputs, check_no_broadcast, fitted_labels
+from paramserver.torch.model.table_batches import TableInputs, fitted_labels
 from paramserver.wire.errors import ModelError
 
 #: The number of rows of a block, and a function that returns its inputs and its target.
@@ -94,21 +96,20 @@ class Objective:
         """
         with self.autocast(forward):
             output = forward(inputs)
+            check: AbstractContextManager[Any] = nullcontext()
             if isinstance(inputs, TableInputs) and (tensor := output_tensor(output)) is not None:
                 target = fitted_labels(target, tensor, self.output_kind)
-                self._check_shapes(tensor, target)
-            loss, stated = split_loss(output if self.loss is None else self.loss(output, target))
+                if not self._are_shapes_checked and tensor.requires_grad and len(target) > 1:
+                    self._are_shapes_checked = True
+                    check = RefusingBroadcast(len(target)) if tensor.shape == (*target.shape, 1) else check
+            with check:
+                loss, stated = split_loss(output if self.loss is None else self.loss(output, target))
         loss = _loss_from_module(loss) if self.loss is None else loss
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             description = f"shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
             raise ModelError(f"the loss is of {description}; a single number is expected, such as loss.mean()")
         denominator = self._count_targets(target) if stated is None else checked_denominator(stated)
         return Computed(loss, denominator, output, target)
-
-    def _check_shapes(self, output: torch.Tensor, labels: torch.Tensor) -> None:
-        if not self._are_shapes_checked and self.loss is not None and output.shape == (*labels.shape, 1):
-            check_no_broadcast(self.loss, labels)
-        self._are_shapes_checked = True
 
     def _count_targets(self, target: Any) -> float | None:
         """Return the denominator of PyTorch's `CrossEntropyLoss` or `NLLLoss`; None for any other loss."""

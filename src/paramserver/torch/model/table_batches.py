@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import math
 import re
-import warnings
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,11 +10,9 @@ import torch
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
-from paramserver.models.denominators import split_loss
 from paramserver.models.framework_model import check_table_batch
 from paramserver.torch.model.outputs import THRESHOLDS, OutputKind, has_one_number_per_row
-from paramserver.torch.model.random_numbers import seeded
-from paramserver.wire.errors import DataError, ModelError
+from paramserver.wire.errors import DataError
 
 #: What `Embedding`, `EmbeddingBag` and `StandIn` say about an index that is too large, or is not an integer.
 _BEYOND_EMBEDDING = re.compile(r"out of range in self|num_embeddings|not in the valid range|, which has \d+ rows")
@@ -106,28 +101,3 @@ def fitted_labels(labels: torch.Tensor, output: torch.Tensor, kind: OutputKind) 
     labels = labels.to(torch.promote_types(output.dtype, torch.float32))
     # Without this, MSELoss would compare every output with every label.
     return labels[:, None] if kind != "unknown" and output.shape == (*labels.shape, 1) else labels
-
-
-def check_no_broadcast(loss: Callable[[Any, Any], Any], like: torch.Tensor) -> None:
-    """Refuse a loss that compares every output of shape (n, 1) with every label of shape (n,).
-
-    Such a loss depends on the labels, but not on their order. `like` has the dtype and the device of the outputs.
-
-    Raises:
-        ModelError: if three made-up rows show this.
-    """
-    output = like.new_tensor([[0.1], [0.4], [0.9]])
-    values = []
-    for labels in ([0, 0, 1], [1, 0, 0], [1, 1, 0]):
-        try:
-            with seeded(0), torch.no_grad(), warnings.catch_warnings(action="ignore"):
-                values.append(float(split_loss(loss(output, like.new_tensor(labels)))[0]))
-        except Exception:
-            # The loss may need real rows, and training reports its errors.
-            return
-    first, reordered, other = values
-    if math.isclose(first, reordered, rel_tol=1e-5) and not math.isclose(first, other, rel_tol=1e-5):
-        raise ModelError(
-            "the module returns the shape (n, 1) and the labels have the shape (n,), so the loss compares every output "
-            "with every label: return output[:, 0] from the module, or use that in the loss"
-        )

@@ -137,18 +137,13 @@ def _has_header(first: Sequence[str], below: Sequence[Sequence[str]], named: Col
     return all(map(is_year, headings)) and not any(is_year(row[index]) for row in below for index in numbers)
 
 
-def has_names(names: Collection[str], first: Sequence[str], _below: Sequence[Sequence[str]]) -> bool:
+def has_names(names: Collection[str], first: Sequence[str]) -> bool:
     """Return whether the first row has most of these names, or consists mostly of them."""
     return 2 * len({*map(str.strip, first)} & {*names}) > min(len(first), len(names))
 
 
-def has_clear_header(names: Collection[str], first: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
-    """Return whether a file has a header, although the training data or its other files have none.
-
-    Unless it has the known names, a header has no number, and one of its words has only numbers below it.
-    """
-    if has_names(names, first, below):
-        return True
+def has_words_above_numbers(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
+    """Return whether the first row has no number, and one of its words has only numbers below it."""
     if any(map(NUMBER.fullmatch, first)):
         return False
     for index, word in enumerate(first):

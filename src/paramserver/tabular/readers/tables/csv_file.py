@@ -6,7 +6,6 @@ import csv
 import io
 from collections.abc import Collection, Generator, Iterator, Sequence
 from contextlib import closing, suppress
-from functools import partial
 from itertools import islice
 from typing import Any, cast
 
@@ -22,8 +21,8 @@ from paramserver.tabular.readers.tables.column_table import ColumnTable, TableFi
 from paramserver.tabular.readers.tables.csv_dialect import (
     NUMBER,
     HeaderRule,
-    has_clear_header,
     has_names,
+    has_words_above_numbers,
     is_year,
     sniff,
 )
@@ -55,12 +54,16 @@ class CsvTable(ColumnTable):
         """Return how to recognise a header if the files are expected to have none; None if nothing is known."""
         given = clean_names(self.choice.columns)
         known = self.choice.known
-        if known is None and given:
-            return partial(has_names, given)
         if not (given or first_file_has_none or (known is not None and known.layout.is_csv_without_header)):
             return None
-        trained = [*known.columns, known.label] if known is not None and known.has_names else []
-        return partial(has_clear_header, given or trained)
+        names = given or ([*known.columns, known.label] if known is not None and known.has_names else [])
+
+        def has_header(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
+            # A word proves nothing above ids, some of which may consist of digits.
+            needs_numbers = not given if known is None else known.has_numbers(len(first))
+            return has_names(names, first) or (needs_numbers and has_words_above_numbers(first, below))
+
+        return has_header
 
     def _open_first(self, file: DataFile) -> CsvFile:
         choice = self.choice
