@@ -187,7 +187,7 @@ class GradientComputation:
         """Return what the job takes over from the run in `task.start`, for the result of `initial`."""
         if not self.job.task.start:
             return NO_EARLIER_STATE
-        state: EarlierState = resolve_name(READ_EARLIER_STATE)(self.job, self._access, self.tables, theta)
+        state: EarlierState = resolve_name(READ_EARLIER_STATE)(self.job, self._access, self.model, self.tables, theta)
         return state
 
     def needs_all_rows(self, shard: int) -> bool:

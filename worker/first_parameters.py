@@ -35,6 +35,8 @@ def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batc
     if job.privacy is not None:
         # Zero the batch, so that the initial parameters cannot depend on private data.
         batch = replace(batch, x=np.zeros_like(batch.x), y=np.zeros_like(batch.y), numbers=None, examples=None)
+    if data.stats.layout.hashed:
+        batch = replace(batch, columns=len(data.stats.columns))
     initial = data.dataset.initial_parameters(rng, batch, data.stats)
     _check_settings(job, model, tables, initial)
     needs_all_rows = not tables.keys().isdisjoint(initial)

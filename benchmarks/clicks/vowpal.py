@@ -1,9 +1,11 @@
-"""Trains Vowpal Wabbit on a generated log, with its default update."""
+"""Trains Vowpal Wabbit on a log or a sparse matrix, with its default update."""
 
 from __future__ import annotations
 
 import time
+from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -44,3 +46,21 @@ def predict(training: Path, test: Path) -> NDArray[np.float64]:
 
     Workspace(f"-d {test} -i {training}.model -t --quiet -p {test}.answers --link logistic").finish()
     return np.loadtxt(f"{test}.answers")
+
+
+def learn_and_predict(x: Any, y: NDArray[Any], test_x: Any, options: str) -> NDArray[np.float64]:
+    """Make one pass over a csr matrix. Return for each test row the probability of a 1, or a value if y is float."""
+    from vowpalwabbit import Workspace
+
+    if y.dtype.kind != "f":
+        y = 2 * y - 1
+        options += " --loss_function logistic --link logistic"
+    model = Workspace(f"-b 24 --quiet {options}")
+    for label, line in zip(y, _lines(x), strict=True):
+        model.learn(f"{label} {line}")
+    return np.array([model.predict(line) for line in _lines(test_x)])
+
+
+def _lines(x: Any) -> list[str]:
+    cells = [f"{key}:{value:g}" for key, value in zip(x.indices, x.data, strict=True)]
+    return [f"|f {' '.join(cells[start:stop])}" for start, stop in pairwise(x.indptr)]

@@ -28,6 +28,7 @@ import torch
 
 import paramserver as ps
 from benchmarks import page
+from benchmarks.clicks.real_data import read_frappe
 from benchmarks.deep_fm.loops import BATCH_SIZE, LABEL, LEARNING_RATE, Outcome, new_module, run_loop
 from benchmarks.large_data.cluster import read_usage
 from benchmarks.memory import family
@@ -51,13 +52,6 @@ ONLY_TIMED = [*SETUPS][:-2]
 
 #: Takes the number of epochs and a seed.
 Program = Callable[[int, int], Outcome]
-
-
-def read_frappe(file: Path) -> pd.DataFrame:
-    """Return the ten ids of each row as text, and its label as 0 or 1."""
-    cells = pd.read_csv(file, sep=" ", header=None, dtype=str)
-    ids = cells.iloc[:, 1:].map(lambda cell: cell.partition(":")[0]).add_prefix("id")
-    return ids.assign(**{LABEL: (cells[0] == "1").astype(int)})
 
 
 def write_folder(folder: Path, train: pd.DataFrame, test: pd.DataFrame) -> list[str]:

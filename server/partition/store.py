@@ -74,7 +74,7 @@ class Store:
         #: A message on a data channel is as long as this many chunks.
         self._chunks_per_message = _chunks_at_once(layout.whole.size * job.data.shards // self.chunk)
         self.block = min(self.chunk, BLOCK_BYTES // layout.dtype.itemsize)
-        self.updater = Updater(job, methods, layout, self.block, total_steps)
+        self.updater = Updater(job, methods, layout, self.block, total_steps, has_tables=tables is not None)
         #: Whether θ can change while a worker reads it in shared memory.
         self.is_volatile = _is_volatile(job)
         self.incoming = PendingGradients(job, layout, self.block)

@@ -56,8 +56,16 @@ class Updater:
     """Applies a job's optimizer to a flat θ in blocks of `block` elements; owns the optimizer's state."""
 
     def __init__(
-        self, job: Job, methods: Methods, layout: Layout, block: int, total_steps: int, fuse: bool | None = None
+        self,
+        job: Job,
+        methods: Methods,
+        layout: Layout,
+        block: int,
+        total_steps: int,
+        fuse: bool | None = None,
+        has_tables: bool = False,
     ) -> None:
+        self._has_tables = has_tables
         self._job = job
         self._methods = methods
         self._layout = layout
@@ -110,7 +118,7 @@ class Updater:
             step = headers[0].step
             separate = [blocks[index] for index in range(len(self._block_ranges))]
             return aggregate(self._job.train, self._methods, separate, samples, self._layout, step)
-        scale = mean_scale(self._job, headers)
+        scale = mean_scale(self._job, headers, self._has_tables)
         whole = self.total(blocks, scale)
         if self._scales_averages_separately(headers):
             for tensor in self._layout.tensors:
@@ -154,7 +162,7 @@ class Updater:
             weight: multiplies the gradient after it is clipped, except in averaged tensors.
         """
         info, scale, staleness_factor = update_scalars(
-            self._job, self._total_steps, version, step, headers, self.earlier_updates
+            self._job, self._total_steps, version, step, headers, self.earlier_updates, self._has_tables
         )
         if self._uses_line_search:
             info = info._replace(loss=mean_loss(headers))
@@ -240,7 +248,13 @@ class Updater:
 
 
 def update_scalars(
-    job: Job, total_steps: int, version: int, step: int, headers: Sequence[GradientHeader], earlier_updates: int
+    job: Job,
+    total_steps: int,
+    version: int,
+    step: int,
+    headers: Sequence[GradientHeader],
+    earlier_updates: int,
+    has_tables: bool,
 ) -> tuple[StepInfo, float, float]:
     """Return the optimizer's step info, the `mean_scale`, and a factor for staleness.
 
@@ -251,7 +265,7 @@ def update_scalars(
     Warning: if all delays are equal, this is the same as a smaller learning rate.
     """
     rate = learning_rate(job.optimizer, step, total_steps)
-    scale = mean_scale(job, headers)
+    scale = mean_scale(job, headers, has_tables)
     delay = version - 1 - min(header.version for header in headers)
     staleness_factor = 1.0 / (1 + delay) if job.train.staleness_scaling else 1.0
     info = StepInfo(earlier_updates + version, rate, delay=delay, seed=job.train.seed, earlier_updates=earlier_updates)
@@ -260,9 +274,15 @@ def update_scalars(
     return info._replace(learning_rate=rate * staleness_factor), scale, 1.0
 
 
-def mean_scale(job: Job, headers: Sequence[GradientHeader]) -> float:
-    """Return the factor that turns a sum of gradients into their mean; 1 if the job reduces by sum."""
-    return 1.0 / _total_weight(headers) if job.train.reduce == "mean" else 1.0
+def mean_scale(job: Job, headers: Sequence[GradientHeader], has_tables: bool) -> float:
+    """Return the factor that turns a sum of gradients into their mean; 1 if the job reduces by sum.
+
+    It is also 1 for the local steps of a model with tables. Its workers have divided their changes by the number of
+    shards, so that a push counts the same whether it is applied alone or in a round.
+    """
+    if job.train.reduce == "sum" or (has_tables and job.train.uses_local_steps):
+        return 1.0
+    return 1.0 / _total_weight(headers)
 
 
 def mean_loss(headers: Sequence[GradientHeader]) -> float:

@@ -239,6 +239,7 @@ FEATURES = [
     # Models that learn between the exchanges.
     rounds("learnt-clicks", **CLICKS, **LEARNING),
     rounds("learnt-from-yesterday", **WARM_START, **LEARNING),
+    in_order("learnt-async", **WARM_START, **{**LEARNING, "train": {**LEARNING["train"], "mode": "async"}}),
     rounds("learnt-forgetting", **CLICKS, server={"table_max_age": 3}, **LEARNING),
     rounds(
         "learnt-factors",

@@ -120,6 +120,7 @@ def test_tables_are_exported_as_keys_and_rows(cluster: Cluster) -> None:
     assert {name: (values.dtype.name, values.shape[1:]) for name, values in tensors.items()} == {
         "b": ("float32", ()),
         "memory": ("float32", ()),
+        "column_memory": ("float32", (2,)),
         "w.keys": ("int64", ()),
         "w.rows": ("float32", (1,)),
         "v.keys": ("int64", ()),

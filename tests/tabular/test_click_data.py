@@ -13,40 +13,17 @@ from scipy.sparse import csr_array, hstack
 from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.metrics import log_loss
 from sklearn.model_selection import KFold
+from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
 from sklearn.utils.class_weight import compute_sample_weight
 
 import paramserver as ps
 from benchmarks.clicks.logs import LABEL, LogSpec, generate
-from paramserver.tabular.models.online_newton import Memory
+from paramserver.tabular.models.weight_prior import prior_variances
 from paramserver.wire.job.length import total_epochs
+from tests.support.workloads.clicks import FACTORS, IDS, LINEAR, both_models, clicks, constant, loss, train
 
-LINEAR = "sparse_logistic_regression"
-FACTORS = "factorization_machine"
-IDS = ["user", "ad", "site"]
 CRITEO = Path(__file__).parents[3] / "shared" / "data" / "criteo.csv"
-
-both_models = pytest.mark.parametrize("use", [LINEAR, FACTORS])
-
-
-def clicks(rows: int, seed: int, effect: float = 0.7, users: int = 2000) -> pd.DataFrame:
-    """Return rows with three columns of ids. The effects of the ids are the same for every seed."""
-    rng, truth = np.random.default_rng(seed), np.random.default_rng(99)
-    table = pd.DataFrame({name: rng.integers(0, size, rows) for name, size in zip(IDS, (users, 60, 8), strict=True)})
-    score = sum(truth.normal(0, effect, 2000)[table[name]] for name in IDS) - 1
-    return table.assign(**{LABEL: (rng.random(rows) < 1 / (1 + np.exp(-score))).astype(int)})
-
-
-def train(use: str, table: pd.DataFrame, **settings: Any) -> ps.Result:
-    return ps.train(use, table, **{"label": LABEL, "hash": IDS, "workers": 0, **settings})
-
-
-def loss(model: Any, test: pd.DataFrame) -> float:
-    return float(log_loss(test[LABEL], model.predict_proba(test)))
-
-
-def constant(training: pd.DataFrame, test: pd.DataFrame) -> float:
-    return float(log_loss(test[LABEL], np.full(len(test), training[LABEL].mean())))
 
 
 @pytest.mark.parametrize("shards", [1, 8])
@@ -55,15 +32,36 @@ def test_further_epochs_converge_to_the_penalised_minimum(shards: int) -> None:
     table = clicks(2000, 0, users=300)
     result = train(LINEAR, table, epochs=30, shards=shards)
     x = OneHotEncoder().fit_transform(table[IDS])
-    variance = Memory(*result.theta["memory"]).prior_variance / len(IDS)
-    expected = LogisticRegression(C=variance, tol=1e-8, max_iter=1000).fit(x, table[LABEL]).predict_proba(x)
+    # Scaling a feature by its prior deviation gives it that prior under scikit-learn's penalty.
+    deviations = np.sqrt(prior_variances(result.theta["column_memory"]) / len(IDS))
+    x = x.multiply(np.repeat(deviations, table[IDS].nunique()))
+    expected = LogisticRegression(tol=1e-8, max_iter=1000).fit(x, table[LABEL]).predict_proba(x)
     assert np.abs(result.predict_proba(table) - expected).mean() < 0.01
 
 
-@pytest.mark.parametrize("effect", [0.4, 1.1])
-def test_the_prior_variance_is_estimated_from_the_data(effect: float) -> None:
-    result = train(LINEAR, clicks(30_000, 0, effect), epochs=1)
-    assert 0.5 < Memory(*result.theta["memory"]).prior_variance / (len(IDS) * effect**2) < 1.5
+@pytest.mark.parametrize("effects", [(0.4, 1.1), (1.1, 0.4)])
+def test_each_column_gets_the_prior_variance_of_its_ids(effects: tuple[float, float]) -> None:
+    rng = np.random.default_rng(0)
+    table = pd.DataFrame({"user": rng.integers(2000, size=30_000), "ad": rng.integers(2000, size=30_000)})
+    score = sum(rng.normal(0, effect, 2000)[table[name]] for name, effect in zip(table, effects, strict=True))
+    table[LABEL] = (rng.logistic(size=30_000) < score).astype(int)
+    result = train(LINEAR, table, hash=["user", "ad"], epochs=1)
+    ratios = prior_variances(result.theta["column_memory"]) / 2 / np.square(effects)
+    assert ratios == pytest.approx([1, 1], abs=0.5)
+
+
+@both_models
+@pytest.mark.ci
+def test_harmless_flags_do_not_weaken_an_id(use: str) -> None:
+    rng = np.random.default_rng(1)
+    table = pd.DataFrame(rng.integers(2, size=(20_000, 15))).add_prefix("flag")
+    table["item"] = rng.integers(1000, size=len(table))
+    ids = [*table]
+    table[LABEL] = (rng.logistic(size=len(table)) < rng.normal(-1, 1.5, 1000)[table["item"]]).astype(int)
+    training, test = table[:12_000], table[12_000:]
+    peer = make_pipeline(OneHotEncoder(handle_unknown="ignore"), LogisticRegression())
+    expected = log_loss(test[LABEL], peer.fit(training[ids], training[LABEL]).predict_proba(test[ids]))
+    assert loss(train(use, training, hash=ids), test) < expected + 0.01
 
 
 @both_models

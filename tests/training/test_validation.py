@@ -239,7 +239,6 @@ def test_unseen_categories_are_scored_as_the_saved_model_predicts_them(tmp_path:
     rng = np.random.default_rng(0)
     x = rng.normal(size=200_000)
     y = (x + rng.logistic(size=len(x)) > 0).astype(int)
-    # With many rows and one rare category, L-BFGS ends long before the two weights are centred.
     city = np.where(rng.random(len(x)) < 0.01 + 0.2 * y, "Graz", "Linz")
     train = pandas.DataFrame({"x": x, "city": city, "y": y})
     validation = train[:1000].assign(city="Wels")
@@ -247,6 +246,7 @@ def test_unseen_categories_are_scored_as_the_saved_model_predicts_them(tmp_path:
     result = ps.train("logistic_regression", train, label="y", validation=validation, workers=workers, run=run)
     assert result.optimizer == "lbfgs"
     assert result.best is not None
-    logits = x[:1000] * result.theta["w"][0] + result.theta["b"]
+    graz = np.mean(city == "Graz")
+    logits = x[:1000] * result.theta["w"][0] + result.theta["b"] + result.theta["w"][1:] @ [graz, 1 - graz]
     log_loss = np.mean(np.logaddexp(0, logits) - y[:1000] * logits)
     assert result.best.scores["loss"] == pytest.approx(log_loss, abs=1e-4)

@@ -43,7 +43,7 @@ def test_earlier_table_rows_are_kept_and_new_rows_are_initialised_as_usual() -> 
     def clicks(first: int) -> tuple[csr_array, Any]:
         return csr_array((X.data, X.indices + first, X.indptr), shape=(600, first + 30)), Y
 
-    settings: dict[str, Any] = {"options": {"rank": 4}, "batch_size": 10, "workers": 0}
+    settings: dict[str, Any] = {"options": {"rank": 4, "drift": 0}, "batch_size": 10, "workers": 0}
     before = ps.train("factorization_machine", clicks(0), **settings)
     assert before.job.train.uses_local_steps
     now = ps.train("factorization_machine", clicks(20), start=before, learning_rate=1e-9, **settings)
@@ -84,7 +84,7 @@ def test_a_model_of_another_shape_is_named(tmp_path: Path) -> None:
     with pytest.raises(ps.ModelError, match=r"table 'v' has .* shape \(30, 9\); .* rows \(n, 10\) are expected"):
         ps.train("factorization_machine", (X, Y), options={"rank": 9}, start=before, optimizer="sgd", workers=0)
     with pytest.raises(
-        ps.ModelError, match=r"has the parameters b \(1,\), memory \(5,\), v.keys .* need b \(1,\), w \(30,\)"
+        ps.ModelError, match=r"has the parameters b \(1,\), .* memory \(3,\), v.keys .* need b \(1,\), w \(30,\)"
     ):
         ps.train("logistic_regression", (X, Y), start=before, standardize=False, workers=0)
     dense = ps.train("logistic_regression", (X, Y), standardize=False, workers=0)

@@ -29,6 +29,8 @@ class EarlierState(NamedTuple):
     updates: int = 0
     #: For each table, a function that appends the state to some of its rows, and sets their versions as in `Initial`.
     tables: Mapping[str, Callable[[TableRows], TableRows]] = {}
+    #: For each table whose `memory` columns forget part of the earlier data, a function that changes rows in place.
+    forget: Mapping[str, Callable[[Array], None]] = {}
 
 
 NO_EARLIER_STATE = EarlierState()
@@ -78,8 +80,8 @@ async def send_initial(
                 await server.stream.send(pb.TrainRequest(initial=message), chunk)
     for number, name in enumerate(tables):
         if number in rows:
-            add_state = earlier.tables.get(name)
-            await _send_rows(servers, header(table=number), rows[number], tables[name].dim, layout.dtype, add_state)
+            adapt = partial(_adapted, tables[name].dim, layout.dtype, earlier.forget.get(name))
+            await _send_rows(servers, header(table=number), rows[number], adapt, earlier.tables.get(name))
 
 
 def chunks_of(arrays: Mapping[str, Array], part: Layout, chunk_bytes: int) -> Iterator[Chunk]:
@@ -102,8 +104,7 @@ async def _send_rows(
     servers: Servers,
     header: pb.Initial,
     table: TableRows,
-    dim: int,
-    dtype: np.dtype[Any],
+    adapt: Callable[[TableRows], TableRows],
     add_state: Callable[[TableRows], TableRows] | None,
 ) -> None:
     streams = [server.stream for server in servers]
@@ -111,12 +112,12 @@ async def _send_rows(
     if add_state is None:
         newest = 0 if table.versions is None else int(table.versions.max(initial=0))
         add_state = partial(_counted_from, newest)
-    empty = add_state(_adapted(table.select(slice(0)), dim, dtype))
+    empty = add_state(adapt(table.select(slice(0))))
     header.has_versions = empty.versions is not None
     columns = [values for values in table if values is not None]
     # Copy one message's worth of rows at a time, because they may not fit in memory.
     for block in row_blocks(*columns, rows=max(1, servers.first.welcome.chunk_bytes // empty.row_bytes)):
-        rows = add_state(_adapted(table.select(block), dim, dtype))
+        rows = add_state(adapt(table.select(block)))
         owners = partition_of(rows.keys, len(servers))
         for owner in np.unique(owners).tolist():
             row_indices = np.flatnonzero(owners == owner)
@@ -127,11 +128,13 @@ async def _send_rows(
             rows_sent[owner] += row_indices.size
 
 
-def _adapted(earlier: TableRows, dim: int, dtype: np.dtype[Any]) -> TableRows:
+def _adapted(dim: int, dtype: np.dtype[Any], forget: Callable[[Array], None] | None, earlier: TableRows) -> TableRows:
     """Return rows of an earlier job as this job holds them. The `memory` columns are dropped, or added as zeros."""
     rows = np.zeros((earlier.keys.size, dim), dtype)
     shared = min(dim, earlier.rows.shape[1])
     rows[:, :shared] = earlier.rows[:, :shared]
+    if forget is not None:
+        forget(rows)
     return earlier._replace(rows=rows)
 
 

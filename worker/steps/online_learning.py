@@ -1,4 +1,8 @@
-"""Local steps of a model with embedding tables, which its method `learn` takes example by example."""
+"""Local steps of a model with embedding tables, which its method `learn` takes example by example.
+
+Each shard pushes its share of a step's change, and the server adds it to θ. So a worker does the same in every mode.
+It need not know that the mode has changed, or that a round has closed without some shards.
+"""
 
 from __future__ import annotations
 
@@ -56,10 +60,8 @@ class OnlineLearning:
         return replace(batch, epoch=shard_data.order.epoch_of(numbers[0]), shards=self._divisor(shard_data.rows))
 
     def _divisor(self, rows: int) -> float:
-        """Return `Batch.shards` for a shard with this many rows. The server weights the shards by their examples."""
+        """Return `Batch.shards` for a shard with this many rows. Shards count in proportion to their examples."""
         job = self._data.job
-        if job.train.mode != "sync":
-            return 1.0
         if job.data.batch_of == "shard" and job.data.batch_size:
             return job.data.shards
         return self._data.stats.rows / rows
@@ -73,7 +75,7 @@ class OnlineLearning:
         return indexed.keys
 
     def learn(self, theta: Params, shard: int, step: int) -> tuple[float, Params, int]:
-        """Return the mean loss, the old θ minus the new θ, and the number of samples.
+        """Return the mean loss, this shard's share of the old θ minus the new θ per sample, and the number of samples.
 
         `theta` contains the rows of the keys that `keys` returned for this step.
 
@@ -92,7 +94,10 @@ class OnlineLearning:
             loss = checked_loss(call(self._model, "learn", new, indexed.places, indexed.batch, rate))
         # Read the next examples while the server applies this step.
         self._prefetched[shard] = step + 1, self._reader.submit(self._read_ahead, shard, step + 1)
-        return loss, {name: theta[name] - new[name] for name in theta}, indexed.batch.n
+        # Like any gradient, the result is multiplied by the samples when it is pushed.
+        samples = indexed.batch.n
+        divisor = indexed.batch.shards * samples
+        return loss, {name: (theta[name] - new[name]) / divisor for name in theta}, samples
 
     def forget(self, shard: int) -> None:
         """Free the examples of a shard."""

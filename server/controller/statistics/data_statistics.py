@@ -167,6 +167,9 @@ def moments_of(stats: pb.ShardStats, payload: memoryview) -> Moments | None:
         )
     if any(len(each.counts) not in (0, len(each.values)) for each in stats.categories):
         raise TensorError("the categories of a column need one count each, or none")
+    for each in stats.categories:
+        if len(each.shares) not in (0, len(each.values)) or not all(0 <= share <= 1 for share in each.shares):
+            raise TensorError("the categories of a column need one share each, from 0 to 1, or none")
     counts = np.array(stats.counts)
     if len(counts) not in (0, _moment_columns(stats)) or not 0 <= stats.weight < math.inf or not (counts >= 0).all():
         raise TensorError(
@@ -413,7 +416,12 @@ def _merge_categories(of_column: list[pb.Categories], is_hashed: bool, max_categ
         chosen = sorted((-count, value) for value, count in counts.items() if count >= min_count)[:max_categories]
         rest |= len(chosen) < len(counts)
         counts = Counter({value: -count for count, value in chosen})
-    return pb.Categories(column=column, values=sorted(counts), rest=rest)
+    merged = pb.Categories(column=column, values=sorted(counts), rest=rest)
+    if of_column[0].shares and of_column[0].values == merged.values:
+        merged.shares[:] = of_column[0].shares
+    elif not rest and (rows := counts.total()):
+        merged.shares[:] = [counts[value] / rows for value in merged.values]
+    return merged
 
 
 def _combine_moments(reports: list[_ShardReport], stats: pb.DatasetStats) -> Moments:

@@ -177,7 +177,7 @@ class TableStore:
         Returns:
             Numbers that add up exactly to the gradient's sum of squares, or to 0 if the job needs no norm.
         """
-        scale = mean_scale(self._job, headers)
+        scale = mean_scale(self._job, headers, has_tables=True)
         held = [self._held.pop(header.shard) for header in headers]
         self._summed = []
         squares = [0.0]
@@ -207,7 +207,7 @@ class TableStore:
             self.sum_up(headers)
         assert self._summed is not None
         info, scale, staleness_factor = update_scalars(
-            self._job, self._total_steps, version, step, headers, earlier_updates
+            self._job, self._total_steps, version, step, headers, earlier_updates, has_tables=True
         )
         factor = 1.0 if norm is None else clip_factor(norm, self._job.optimizer.clip_norm)
         for rows, rate, (keys, gradient) in zip(self._rows, self._rates, self._summed, strict=True):

@@ -146,9 +146,8 @@ def simulate(
     the same shards and optimizer. `result.timeline` says which worker computed when, and `plot` draws it.
 
     Two defaults differ from `train`. All modes get the same optimizer, so even in `sync`, linear models do not use
-    `lbfgs`, and sparse models do not learn example by example.
-    With `balance="processes"`, a slow worker keeps its shards, so `sync` waits for it as in the textbooks. With
-    `balance="speed"`, the server moves them to faster workers, as it does in a real run.
+    `lbfgs`. With `balance="processes"`, a slow worker keeps its shards, so `sync` waits for it as in the textbooks.
+    With `balance="speed"`, the server moves them to faster workers, as it does in a real run.
 
     Example:
         In `sync`, every step waits for the worker that needs five seconds.
@@ -286,8 +285,8 @@ class SimulatedClient(InProcessClient):
 
     def _scores(self) -> dict[str, float]:
         model, blocks = self._validation
-        theta, _ = self._pull()
         with np.errstate(all="ignore"):
+            theta = blocks.parameters_to_score(self._pull()[0])
             return score(model, theta, blocks, self._training.controller.job.train.seed, with_loss=True)
 
     @cached_property

@@ -56,8 +56,9 @@ class Batch:
             int64, shape (n,), and `y` has no meaning.
         hashed: set only for a PyTorch module with `data.hash`. `x` is then dense and float64, which holds keys exactly.
         epoch: for a model's `learn`, the number of complete passes over the data before this batch.
-        shards: for a model's `learn`, the number by which the server divides its changes. In `sync`, this is the
-            number of shards if they are equally large. In other modes, it is 1.
+        shards: for a model's `learn`, the number by which its changes are divided, in every mode. This is the number of
+            shards if they are equally large.
+        columns: for a model's `init`, the number of feature columns of a table with `data.hash`; 1 for other data.
     """
 
     x: Any
@@ -73,6 +74,7 @@ class Batch:
     hashed: HashedColumns | None = None
     epoch: int = 0
     shards: float = 1.0
+    columns: int = 1
 
     def standardized(self) -> Batch:
         """Return the batch with the labels that a model learns: (y − mean) / deviation, in the job's dtype."""

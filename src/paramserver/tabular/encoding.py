@@ -5,8 +5,8 @@ the numbers.
 
 A column of categories is one-hot encoded: each category becomes a feature, which is 1 in its rows and 0 in all others.
 If there are too many categories, rare and unseen ones share one "other" feature.
-Otherwise, an unseen category is encoded as all zeros. If the job allows many features and most of them are 0,
-the rows are sparse.
+Otherwise, an unseen category is encoded as all zeros, see `category_weights`. If the job allows many features and most
+of them are 0, the rows are sparse.
 
 With `data.hash`, the rows are sparse: a category is a feature whose number is its key, see `columns.hashing`. A
 PyTorch module gets the keys themselves instead, in dense rows.
@@ -20,8 +20,9 @@ import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -69,6 +70,15 @@ class Standardizer:
             shifted = x - self.mean
             return np.divide(shifted, self.std, out=shifted)
         return mapped_csr(x.data / self.std[x.indices], x.indices, x.indptr, x.shape[1])
+
+
+class OneHotColumn(NamedTuple):
+    """A column of categories, after encoding."""
+
+    #: In every training row, exactly one of them is 1.
+    features: slice
+    #: Each feature's share of the training rows, float64; empty if unseen categories have a feature of their own.
+    shares: NDArray[np.float64]
 
 
 class Encoding:
@@ -132,11 +142,16 @@ class Encoding:
             return len(self.stats.columns)
         return int(self.stats.features) if self._is_sparse else self.features
 
-    @property
-    def one_hot_ranges(self) -> list[slice]:
-        """The features of each text column. In every training row, exactly one of them is 1."""
+    @cached_property
+    def one_hot_columns(self) -> list[OneHotColumn]:
+        """The text columns, unless they are hashed."""
         starts = self._starts
-        return [] if starts is None else [slice(*starts[column : column + 2]) for column in self._categories]
+        if starts is None:
+            return []
+        return [
+            OneHotColumn(slice(*starts[column : column + 2]), np.array(categories.shares))
+            for column, categories in self._categories.items()
+        ]
 
     def dtype_of_features(self, dtype: np.dtype[Any]) -> np.dtype[Any]:
         """Return the dtype of `Batch.x` in a job with this dtype."""

@@ -10,12 +10,12 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from paramserver.tabular.category_weights import with_lowest_penalty
 from paramserver.tabular.encoding import Encoding
+from paramserver.tabular.recipes import LINEAR_MODELS
 from paramserver.tabular.shards.label_statistics import label_scaling
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
-
-LINEAR_MODELS = frozenset({"linear_regression", "logistic_regression", "softmax_regression"})
 
 
 def needs_unit_conversion(job: Job) -> bool:
@@ -40,26 +40,11 @@ def to_data_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> d
     features = encoding.scales()
     mean, deviation = label_scaling(encoding.stats) or (0.0, 1.0)
     scaled = {name: theta[name].astype(np.float64) * deviation for name in ("w", "b")}
-    centred = centre_categories(job, encoding, scaled)
-    w = np.ascontiguousarray((centred["w"].T / features.std).T)
-    return {**theta, "w": w, "b": centred["b"] + mean - _dot(w, features.mean)}
-
-
-def centre_categories(job: Job, encoding: Encoding, theta: dict[str, Array]) -> dict[str, Array]:
-    """Move the mean weight of each text column into the intercept, if L-BFGS trains a standardised linear model.
-
-    This changes only the predictions for unseen categories. The penalty is lowest if the mean is 0, but it is so weak
-    that the search would need a third more rounds to get there.
-    """
-    if not needs_unit_conversion(job) or not job.optimizer.uses_line_search or not encoding.one_hot_ranges:
-        return theta
-    w = theta["w"].copy()
-    b = theta["b"]
-    for column in encoding.one_hot_ranges:
-        shift = w[column].mean(axis=0)
-        w[column] = w[column] - shift
-        b = b + shift
-    return {**theta, "w": w, "b": b}
+    if job.optimizer.uses_line_search:
+        # The penalty is so weak that the search would need a third more rounds to do this.
+        scaled = with_lowest_penalty(encoding, scaled)
+    w = np.ascontiguousarray((scaled["w"].T / features.std).T)
+    return {**theta, "w": w, "b": scaled["b"] + mean - _dot(w, features.mean)}
 
 
 def to_training_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> dict[str, Array]:

@@ -12,7 +12,6 @@ from typing import Any
 
 from paramserver.models.built_in import BUILT_IN
 from paramserver.tabular.columns.column_roles import ALL_FEATURES
-from paramserver.tabular.linear_units import LINEAR_MODELS
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.keywords import Sections
 from paramserver.wire.job.schema import DataSection, Job
@@ -20,6 +19,7 @@ from paramserver.wire.statistics.labels import MAX_CATEGORIES
 
 #: The built-in models for click data. By default, they learn example by example.
 CLICK_MODELS = frozenset({"sparse_logistic_regression", "factorization_machine"})
+LINEAR_MODELS = frozenset({"linear_regression", "logistic_regression", "softmax_regression"})
 #: Built-in models with a weight for each feature.
 DENSE_MODELS = LINEAR_MODELS | {"mlp"}
 #: The penalty `alpha` of a linear classifier. It matches scikit-learn's LogisticRegression.

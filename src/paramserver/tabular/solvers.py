@@ -13,9 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from paramserver.tabular.linear_units import LINEAR_MODELS
 from paramserver.tabular.readers.data_profile import DataProfile
-from paramserver.tabular.recipes import CLICK_MODELS, DENSE_MODELS, apply_recipe
+from paramserver.tabular.recipes import CLICK_MODELS, DENSE_MODELS, LINEAR_MODELS, apply_recipe
 from paramserver.tabular.warm_start import open_start_at
 from paramserver.wire.errors import JobError, ParamserverError
 from paramserver.wire.job.file_names import is_url
@@ -48,7 +47,7 @@ MAX_EPOCHS = 1000
 _SPARSE_MODELS = CLICK_MODELS | {"matrix_factorization"}
 #: The length of a model for click data, and its exchanges. No shard should learn alone for long.
 _CLICK_ONLINE = OnlineSection(
-    epochs=10, max_examples=200_000, rows_per_exchange=2048, min_exchanges=8, max_exchanges=32
+    epochs=10, max_examples=500_000, rows_per_exchange=2048, min_exchanges=8, max_exchanges=32
 )
 _FACTORIZATION_ONLINE = OnlineSection(epochs=20)
 #: The learning rate of a matrix factorization for one shard. With n shards, their changes are averaged, so the rate can
@@ -106,6 +105,8 @@ def choose_method(sections: Sections, use: str, profile: DataProfile, earlier: J
     is_same_model = use in CLICK_MODELS and earlier is not None and earlier.task.use == use
     if is_same_model and earlier is not None and not earlier.train.uses_local_steps:
         cause = _inherit_optimizer(sections, earlier) or cause
+    if use in _SPARSE_MODELS and "name" not in optimizer:
+        _refuse_scaled_pushes(sections.get("train", {}), use)
     if use in CLICK_MODELS and optimizer.get("name") == "ftrl":
         _choose_ftrl_steps(sections, profile)
     return cause
@@ -134,6 +135,11 @@ def choose_steps(sections: Sections, use: str, rows: int, is_replaced: bool) -> 
         sections["online"] = _online_section(sections, use).model_dump()
         if use in CLICK_MODELS:
             _refuse_quantization(sections.get("wire", {}), use)
+    elif use in CLICK_MODELS and (drift := sections["task"].get("options", {}).get("drift")):
+        raise JobError(
+            f"drift = {drift!r} has no effect here, because {use} takes steps on batches instead of learning example "
+            "by example: set drift=0, or train with the default optimizer"
+        )
 
 
 def describe_method(sections: Sections, use: str, cause: str) -> str:
@@ -194,10 +200,6 @@ def _why_not_lbfgs(sections: Sections) -> str:
 def _why_not_online(sections: Sections) -> str:
     """Return the setting with which a sparse model does not learn example by example; empty if there is none."""
     train = sections.get("train", {})
-    mode = train.get("mode", "sync")
-    # For now, the sparse models learn example by example only if every round has all shards.
-    if mode != "sync" or train.get("backup_workers"):
-        return f"mode={mode!r}" if mode != "sync" else f"backup_workers={train['backup_workers']}"
     name = sections["optimizer"].get("name", "sgd")
     if name != "sgd":
         return f"optimizer={name!r}"
@@ -298,6 +300,16 @@ def _choose_ftrl_steps(sections: Sections, profile: DataProfile) -> None:
         smallest, largest = _FTRL_BATCH_RANGE
         batch = min(largest, max(smallest, rows // _FTRL_STEPS)) if rows else _FTRL_BATCH
         data.setdefault("batch_size", max(batch, positive_or_zero(data.get("shards"))))
+
+
+def _refuse_scaled_pushes(train: Mapping[str, Any], use: str) -> None:
+    """Refuse keys that scale each push outside `sync`. Falling back to batches would make the mode change the model."""
+    for key in ("weighted", "staleness_scaling"):
+        if train.get(key) is True and train.get("mode", "sync") != "sync" and "local_update" not in train:
+            raise JobError(
+                f"{key}=True cannot be combined with the default method of {use}, which learns example by example and "
+                f'scales its own pushes: leave out {key}, or name an optimizer, such as optimizer="adagrad"'
+            )
 
 
 def _refuse_quantization(wire: Mapping[str, Any], use: str) -> None:

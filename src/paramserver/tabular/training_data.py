@@ -188,7 +188,10 @@ def _many_categories_notes(job: Job, stats: pb.DatasetStats) -> list[str]:
         if categories.rest and (not stats.sites or count >= min(FEW_TEXTS, job.data.max_categories)):
             name = repr(stats.columns[column]) if column < len(stats.columns) else str(column)
             if count:
-                effect = f"the {count} most frequent have a feature each, and the others share one"
+                effect = (
+                    f"the {count} most frequent have a feature each, and the others share one. If they are ids, a "
+                    f"sparse model with hash = [{name}] gives each its own weight"
+                )
             else:
                 effect = (
                     "each occurs only once, so the column has no effect. For free text, use scikit-learn's "
@@ -209,9 +212,10 @@ def _unequal_sites_warning(job: Job, stats: pb.DatasetStats) -> str:
     factor = large.rows / small.rows
     if train.mode == "async" and not train.weighted and len(stats.sites) > 1:
         sizes = f", and {_describe_rows(small, large, factor)}" if factor > _MAX_ROW_WEIGHT_RATIO else ""
+        weighted = "" if train.uses_local_steps else "set weighted=True, or "
         return (
             f"in mode async, the slowest site trains alone at the end{sizes}. If the sites differ, this makes the "
-            'model worse: set weighted=True, or use mode="sync"'
+            f'model worse: {weighted}use mode="sync"'
         )
     if train.mode != "sync" and not train.weighted:
         why = f'in mode {train.mode}, all sites make equally many updates. Use mode="sync"'

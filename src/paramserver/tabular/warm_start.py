@@ -22,7 +22,7 @@ from paramserver.models.loading.session_objects import PREFIX
 from paramserver.models.model import Model, Params
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.linear_units import has_linear_shapes, to_training_units
-from paramserver.tabular.models.sparse import FactorizationMachine, SparseLogisticRegression
+from paramserver.tabular.models.sparse import ClickModel
 from paramserver.tabular.saved_model import (
     DATA_FILE,
     JOB_FILE,
@@ -127,9 +127,8 @@ class WarmStart(NamedTuple):
         table_tensors = {tensor for table in tables for tensor in tensor_names(table)}
         if reads_examples(model):
             start = _for_module(start, initial, tables)
-        if isinstance(model, SparseLogisticRegression | FactorizationMachine):
-            # Parameters from another program have no `memory`.
-            start = {**start, "memory": start.get("memory", initial["memory"])}
+        if isinstance(model, ClickModel):
+            start = model.start_from(start, initial)
         if job.task.use in BUILT_IN and encoding.features > trained_by[1].features:
             start = _with_new_features(start, initial)
         theta = {

@@ -184,7 +184,8 @@ class Client(ControlClient):
         assert with_statistics is not None
         access = Access.if_named(base) if sent is None else Access.unrestricted(Path(base or ".").resolve())
         model = load_model(settings.task.use, settings.task.options, access)
-        return evaluate(settings, pulled.theta, HeldOutData(settings, with_statistics, access, model), model)
+        test = HeldOutData(settings, with_statistics, access, model)
+        return evaluate(settings, test.parameters_to_score(pulled.theta), test, model)
 
 
 class RunClient(Client, InternalClient):

@@ -190,20 +190,22 @@ class ClassSize(_message.Message):
     def __init__(self, label: _Optional[str] = ..., weight: _Optional[float] = ...) -> None: ...
 
 class Categories(_message.Message):
-    __slots__ = ("column", "values", "many", "counts", "rest", "whole")
+    __slots__ = ("column", "values", "many", "counts", "rest", "whole", "shares")
     COLUMN_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     MANY_FIELD_NUMBER: _ClassVar[int]
     COUNTS_FIELD_NUMBER: _ClassVar[int]
     REST_FIELD_NUMBER: _ClassVar[int]
     WHOLE_FIELD_NUMBER: _ClassVar[int]
+    SHARES_FIELD_NUMBER: _ClassVar[int]
     column: int
     values: _containers.RepeatedScalarFieldContainer[str]
     many: bool
     counts: _containers.RepeatedScalarFieldContainer[int]
     rest: bool
     whole: bool
-    def __init__(self, column: _Optional[int] = ..., values: _Optional[_Iterable[str]] = ..., many: bool = ..., counts: _Optional[_Iterable[int]] = ..., rest: bool = ..., whole: bool = ...) -> None: ...
+    shares: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, column: _Optional[int] = ..., values: _Optional[_Iterable[str]] = ..., many: bool = ..., counts: _Optional[_Iterable[int]] = ..., rest: bool = ..., whole: bool = ..., shares: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class Layout(_message.Message):
     __slots__ = ("tensors", "theta", "moves", "tables", "chunk_bytes")

@@ -63,7 +63,7 @@ TRUNCATED_FIELDS = {"reason", "refusal", "error", "notes", "fallback", "user", "
 
 #: Per-field size limits for lists and maps that override `MAX_ENTRIES`.
 ENTRY_LIMITS = {
-    **dict.fromkeys((*_COLUMNS, "counts", "ShardStats.dates", "Tensor.values"), UNLIMITED),
+    **dict.fromkeys((*_COLUMNS, "counts", "Categories.shares", "ShardStats.dates", "Tensor.values"), UNLIMITED),
     **dict.fromkeys(("ColumnLayout.chosen", "ColumnLayout.ignored", "ColumnLayout.hashed"), UNLIMITED),
     **dict.fromkeys(("notes", "Scores.metrics", "ScoreSums.totals", "ScoreSums.left_out"), 4096),
     **dict.fromkeys(("ReportRequest.processes", "Connections.unreachable"), 1024),

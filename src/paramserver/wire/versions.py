@@ -16,20 +16,20 @@ from paramserver.system.new_files import write_text
 from paramserver.wire.errors import ProtocolError, StateError
 
 #: What processes send each other, and what a worker computes for a job.
-PROTOCOL = 11
+PROTOCOL = 12
 
 #: A saved model: its files, and how it turns new data into features. Runs and snapshots contain models, so
 #: `STATE_FORMAT` and `CACHE_FORMAT` must rise with it.
-MODEL_FORMAT = 3
+MODEL_FORMAT = 4
 
 #: Run directories, state directories and backups, with everything in them: snapshots, logs, the lists of jobs and keys,
 #: and the states of scripts. It is separate from `MODEL_FORMAT`, so that saved models outlive changes to the server.
-STATE_FORMAT = 7
+STATE_FORMAT = 8
 
 #: Converted data in the cache: its files, and the interpretation of cells. Entries of another format are not used.
-CACHE_FORMAT = 13
+CACHE_FORMAT = 14
 
-#: Says what a saved model or a run directory is, and in which format, as in `{"kind": "model", "format": 3}`.
+#: Says what a saved model or a run directory is, and in which format, as in `{"kind": "model", "format": 4}`.
 FORMAT_FILE = "format.json"
 
 #: Marks a state directory, and has the key `format` too.

@@ -80,7 +80,8 @@ def pretrained_model() -> SavedModel:
     keys = np.arange(0, 80, 2)
     theta = {"b": chance.normal(size=1), "w.keys": keys, "v.keys": keys}
     theta |= {"w.rows": chance.random((40, 3)), "v.rows": chance.random((40, 4))}
-    theta["memory"] = np.array([200.0, 40.0, 45.0, 1.0, 1.0])
+    theta["memory"] = np.array([200.0, 40.0, 45.0])
+    theta["column_memory"] = np.ones((1, 2))
     return SavedModel(job, Encoding(job.data, pb.DatasetStats(features=80, classes=2, sparse=True)), theta)
 
 

@@ -54,7 +54,7 @@ def test_data_that_is_not_counted_trains_just_as_long(source: str, monkeypatch: 
     monkeypatch.delattr(data_profile, "open_source")
     assert total_steps(completed("mlp", source, batch_size=8), [ROWS]) == 30 * ROWS // 8
     sparse = completed("sparse_logistic_regression", source)
-    assert [total_epochs(sparse, [rows]) for rows in (ROWS, 60_000, 150_000)] == [10, 3, 1]
+    assert [total_epochs(sparse, [rows]) for rows in (ROWS, 150_000, 300_000)] == [10, 3, 1]
 
 
 @pytest.mark.parametrize("source", FORMS)

@@ -202,7 +202,9 @@ class TableReader:
             if column.kind == "number" and _ID_NAME.fullmatch(column.name):
                 yield (
                     f"{origin}: column {column.name!r} is used as a number, but its name looks like that of an id. If "
-                    f"it only names the rows, leave it out: ignore = [{column.name!r}]"
+                    f"it names users, items or the like, set hash = [{column.name!r}] for a sparse model or a PyTorch "
+                    f"module, and categories = [{column.name!r}] for other models. If it only names the rows, leave it "
+                    f"out: ignore = [{column.name!r}]"
                 )
 
 

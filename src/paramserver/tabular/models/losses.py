@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
-from paramserver.tabular.models.option_checks import check_l2
+from paramserver.tabular.models.option_checks import check_not_negative
 
 #: Number of examples in a block, small enough to fit in the cache.
 _BLOCK_ROWS = 1 << 14
@@ -80,8 +80,8 @@ class Penalty(Penalised):
     alpha: float = 0.0
 
     def __post_init__(self) -> None:
-        check_l2(self.l2)
-        check_l2(self.alpha, "alpha")
+        check_not_negative("l2", self.l2)
+        check_not_negative("alpha", self.alpha)
 
     def _has_only_layers(self) -> bool:
         """Return whether the layers make up the whole gradient. A user's subclass may change the loss."""

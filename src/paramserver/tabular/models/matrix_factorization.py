@@ -12,7 +12,7 @@ from paramserver.models.batches import Batch
 from paramserver.models.model import Params
 from paramserver.tabular.models.losses import Penalised, squared_loss
 from paramserver.tabular.models.online_adagrad import learn_pairs
-from paramserver.tabular.models.option_checks import check_count, check_l2, check_scale
+from paramserver.tabular.models.option_checks import check_count, check_not_negative, check_scale
 from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors.embeddings import Keys, Table
 
@@ -38,7 +38,7 @@ class MatrixFactorization(Penalised):
     def __post_init__(self) -> None:
         check_count("rank", self.rank, least=1)
         check_scale(self.scale)
-        check_l2(self.l2)
+        check_not_negative("l2", self.l2)
 
     def tables(self) -> dict[str, Table]:
         """Return the one table."""

@@ -4,19 +4,18 @@
 the loss's curvature, summed over the weight's examples so far. This is a diagonal Newton step, as in an extended Kalman
 filter. It is damped by its own effect on the example's score, so it does not overshoot.
 
-**The prior.** The features of an example share one prior variance, so the number of columns does not matter (Ross,
-Mineiro and Langford, "Normalized Online Learning", 2013). The variance is estimated from how well the earlier examples
-of a key predict its later ones (empirical Bayes). Only the first epoch adds evidence. Later epochs apply the prior as a
-penalty, so they converge instead of memorising the rows.
+**The prior** of each column is estimated from the data, see `weight_prior`. Only the first epoch adds evidence. Later
+epochs apply the prior as a penalty, so they converge instead of memorising the rows.
 
 **The shards.** If a key occurs in n shards of a step, each of them counts its own examples n times, in place of those
-that it cannot see. The server's average then adds up the evidence of all shards without overshooting. This is the
-scaled local problem of Ma et al., "Adding vs. Averaging in Distributed Primal-Dual Optimization", 2015, with a separate
-scale for each key.
+that it cannot see, and contributes 1/n of the change. The sum then has the evidence of all shards without overshooting,
+whether the server applies the changes together or one by one. This is the scaled local problem of Ma et al., "Adding
+vs. Averaging in Distributed Primal-Dual Optimization", 2015, with a separate scale for each key.
 
-**The factors.** Their penalty is about as large as the gradient that noise alone would cause. So the factors of a key
-stay near zero until its examples show an interaction. Within a step, the score is linearised around the pulled factors
-(Gauss-Newton). Otherwise the changes of two keys would multiply, and so would their noise.
+**The factors.** Their penalty follows the prior of their column, because ids that matter much alone may also interact
+much. It never rises above its first value, because other ids matter only in pairs. Within a step, the score is
+linearised around the pulled factors (Gauss-Newton). Otherwise the changes of two keys would multiply, and so would
+their noise.
 """
 
 from __future__ import annotations
@@ -30,15 +29,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
+from paramserver.tabular.models import weight_prior
+from paramserver.tabular.models.weight_prior import COUNT, INITIAL_VARIANCE, PRECISION, WEIGHT
 from paramserver.wire.tensors import kernels
 
-#: The columns of the table `w`. `COUNT` is the number of examples with this key.
-WEIGHT, PRECISION, COUNT = range(3)
-
-#: The prior variance of an example's score, until the data gives an estimate.
-INITIAL_VARIANCE = 1.5
-#: The estimate covers all columns, so it must not fall to 0 when most of them are noise.
-MIN_VARIANCE = 0.25
 #: The largest curvature of the log loss. Regression labels are scaled so that their squared error has it too.
 MAX_CURVATURE = 0.25
 #: An example that stands in for those of other shards moves its score by at most this much. If clicks are rare, the
@@ -46,12 +40,10 @@ MAX_CURVATURE = 0.25
 MAX_JUMP = 8.0
 #: A feature is scaled down if its root mean square is larger than this.
 LARGE_VALUE = 3.0
-#: The penalty on factors, in units of the gradient noise of their key.
-NOISE_PENALTY = 0.6
-#: A further penalty on factors for each feature of an example. It keeps a single example from being memorised.
-EXAMPLE_PENALTY = 2.0
+#: The prior precision of a factor, as a multiple of that of its key's weight.
+FACTOR_PENALTY = 6.0
 #: Factors start near a saddle point, and leave it sooner with this multiple of the Newton step.
-FACTOR_RATE = 4.0
+FACTOR_RATE = 12.0
 
 
 class Memory(NamedTuple):
@@ -61,15 +53,6 @@ class Memory(NamedTuple):
     intercept_precision: float = 0.0
     #: The squared differences between labels and predictions.
     squared_error: float = 0.0
-    #: `covariance / information` estimates the prior variance, and 1 / `information` is the variance of that estimate.
-    covariance: float = 0.0
-    information: float = 0.0
-
-    @property
-    def prior_variance(self) -> float:
-        """The variance of a score before any example, as a weighted mean of the estimate and `INITIAL_VARIANCE`."""
-        weight = 1 / INITIAL_VARIANCE**2
-        return max(MIN_VARIANCE, (self.covariance + weight * INITIAL_VARIANCE) / (self.information + weight))
 
 
 def learn_scores(
@@ -78,11 +61,11 @@ def learn_scores(
     """Train a linear model, or a factorization machine if there is a table `v`, and return the mean loss.
 
     Args:
-        params: the intercept `b` (1,), `memory`, `w` (keys, 3) and `v` (keys, rank + 1), which are changed in place.
-            The last column of `v` is the sum of the mean squared gradients of the factors.
+        params: the intercept `b` (1,), `memory`, `column_memory` (columns, 2), `w` (keys, 3) and `v` (keys, rank + 1),
+            which are changed in place. The last column of `v` is the sum of the mean squared gradients of the factors.
         places: the row number of each stored entry of x, in both tables.
         batch: the examples.
-        rate: multiplies the prior variance, and so the first steps of every key.
+        rate: multiplies the prior variances, and so the first steps of every key.
         is_logistic: whether the loss is the log loss of two classes. Otherwise it is the squared error.
         l2: strength of a further L2 penalty on the rows that an example uses.
     """
@@ -104,7 +87,11 @@ def learn_scores(
     no_factors = np.empty((0, 1))
     evidence = np.zeros((len(counts), 2))
     features = float(np.square(values).sum()) / batch.n or 1.0
-    prior = features / (rate * memory.prior_variance)
+    column_memory = params["column_memory"]
+    columns = weight_prior.columns_of_keys(places, len(counts), len(column_memory))
+    variances = weight_prior.prior_variances(column_memory)
+    prior = (features / (rate * variances))[columns]
+    factor_prior = (FACTOR_PENALTY * features / np.maximum(variances, INITIAL_VARIANCE))[columns]
     log_loss_sum, squared_error_sum = _compiled_loop(values.dtype)(
         local["w"],
         local.get("v", no_factors),
@@ -112,6 +99,8 @@ def learn_scores(
         evidence,
         pulled.get("v", no_factors),
         repeats,
+        prior,
+        factor_prior,
         places,
         values,
         batch.x.indptr.astype(np.int64),
@@ -124,15 +113,12 @@ def learn_scores(
             epochs=batch.epoch + 1.0,
             shards=float(batch.shards),
             rate=float(rate),
-            features=features,
-            prior=prior,
-            noise=examples_per_weight * (squared_error if is_logistic else MAX_CURVATURE),
             weight_l2=2 * l2 if is_logistic else l2 * MAX_CURVATURE,
             factor_l2=2 * l2 if is_logistic else l2 * MAX_CURVATURE / unit,
         ),
     )
 
-    # The server divides every change by `shards`. A key's examples were counted `repeats` times, which this undoes.
+    # Every change will be divided by `shards`. A key's examples were counted `repeats` times, which this undoes.
     correction = (batch.shards / repeats)[:, None]
     for name, change in local.items():
         change -= pulled[name]
@@ -142,26 +128,14 @@ def learn_scores(
     params["b"][:] = intercept[WEIGHT] * unit
     if batch.epoch == 0:
         # An earlier model may have had a higher rate. Its weights would then seem to have overcome a strong prior.
-        covariance, information = _variance_evidence(pulled["w"], evidence, prior * min(1, rate), features)
-        added = Memory(batch.n, 0.0, squared_error_sum * unit**2 / examples_per_weight, covariance, information)
+        by_key = weight_prior.variance_evidence(pulled["w"], evidence, prior * min(1, rate), features)
+        by_column = [np.bincount(columns, each, len(column_memory)) for each in by_key]
+        column_memory += batch.shards * np.column_stack(by_column)
+        added = Memory(batch.n, 0.0, squared_error_sum * unit**2 / examples_per_weight)
         total = Memory(*np.add(memory, batch.shards * np.array(added)))
         params["memory"][:] = total._replace(intercept_precision=intercept[PRECISION])
     loss_sum = log_loss_sum if is_logistic else squared_error_sum * unit**2
     return float(loss_sum / (batch.n * examples_per_weight))
-
-
-def _variance_evidence(
-    pulled: NDArray[np.float64], evidence: NDArray[np.float64], prior: float, features: float
-) -> tuple[float, float]:
-    """Return what a batch adds to `Memory.covariance` and `Memory.information`.
-
-    A key's pulled weight and its examples in the batch are independent estimates of its true weight, so their product
-    estimates the variance of the true weights. `shrinkage` keeps frequent keys from dominating that estimate.
-    """
-    shrinkage = prior / (prior + pulled[:, PRECISION])
-    covariance = np.sum(shrinkage * evidence[:, WEIGHT] * pulled[:, WEIGHT]) * prior / features
-    information = np.sum(shrinkage**2 * evidence[:, PRECISION] * pulled[:, PRECISION]) / features**2
-    return float(covariance), float(information)
 
 
 def _scaled_features(
@@ -210,12 +184,6 @@ class _Settings(NamedTuple):
     epochs: float
     shards: float
     rate: float
-    #: The mean of ‖x‖², which is the number of columns if all values are 1.
-    features: float
-    #: The prior precision of a weight.
-    prior: float
-    #: The mean squared derivative of the loss with respect to the score.
-    noise: float
     weight_l2: float
     factor_l2: float
 
@@ -229,9 +197,9 @@ def _compiled_loop(dtype: np.dtype[Any]) -> Callable[..., Any]:
 
     table = numba.float64[:, ::1]
     vector = numba.float64[::1]
-    params = table, table, vector, table, table, vector
+    params = table, table, vector, table, table, vector, vector, vector
     x = read_only(numba.int32), read_only(numba.from_dtype(dtype)), read_only(numba.int64)
-    settings = numba.typeof(_Settings(True, True, 0, *[0.0] * 8))  # type: ignore[no-untyped-call, unused-ignore]
+    settings = numba.typeof(_Settings(True, True, 0, *[0.0] * 5))  # type: ignore[no-untyped-call, unused-ignore]
     return kernels.compiled(_learn, *params, *x, vector, vector, settings)
 
 
@@ -242,6 +210,8 @@ def _learn(
     evidence: Any,
     pulled: Any,
     repeats: Any,
+    prior: Any,
+    factor_prior: Any,
     places: Any,
     values: Any,
     starts: Any,
@@ -252,14 +222,14 @@ def _learn(
     """Change the first four arrays in place, and return the sums of the log losses and of the squared errors.
 
     `b` holds the intercept and its precision. For each key, `evidence` gets the weight that this batch alone suggests,
-    times its precision, and that precision. `pulled` is `v` before the first example.
+    times its precision, and that precision. `pulled` is `v` before the first example. `prior` and `factor_prior` are
+    the prior precisions of each key's weight and factors.
     """
     rank = v.shape[1] - 1
     shards = settings.shards
     total = np.empty(rank)
     weight_steps = np.empty(settings.longest_row)
     factor_steps = np.empty(settings.longest_row)
-    penalties = np.empty(settings.longest_row)
     log_loss = 0.0
     squared_error = 0.0
     for row in range(target.size):
@@ -301,16 +271,14 @@ def _learn(
         others_reach = (shards - 1) * intercept_step
         for i in range(count):
             key, x = places[start + i], values[start + i]
-            weight_steps[i] = 1 / (settings.prior + settings.epochs * w[key, PRECISION])
+            weight_steps[i] = 1 / (prior[key] + settings.epochs * w[key, PRECISION])
             reach = weight_steps[i] * x * x
             if rank:
                 squares = 0.0
                 for f in range(rank):
                     squares += (x * (total[f] - pulled[key, f] * x)) ** 2
                 v[key, rank] += repeats[key] * slope * slope * squares / rank
-                noise = abs(x) * math.sqrt(w[key, COUNT] * settings.noise * settings.features)
-                penalties[i] = NOISE_PENALTY * noise + EXAMPLE_PENALTY * settings.features
-                factor_steps[i] = 1 / (penalties[i] / (FACTOR_RATE * settings.rate) + v[key, rank])
+                factor_steps[i] = 1 / (factor_prior[key] / (FACTOR_RATE * settings.rate) + v[key, rank])
                 reach += factor_steps[i] * squares
             own_reach += reach
             others_reach += (repeats[key] - 1) * reach
@@ -329,14 +297,14 @@ def _learn(
                 w[key, PRECISION] += repeats[key] * damping * curvature * x * x
                 w[key, COUNT] += repeats[key]
             else:
-                penalty += settings.prior / max(1.0, w[key, COUNT])
+                penalty += prior[key] / max(1.0, w[key, COUNT])
             step = repeats[key] * damping * weight_steps[i]
             w[key, WEIGHT] -= step * slope * x
             if penalty:
                 w[key, WEIGHT] /= 1 + step * penalty
             if rank:
                 step = repeats[key] * damping * factor_steps[i]
-                kept = 1 / (1 + step * (settings.factor_l2 + penalties[i] / max(1.0, w[key, COUNT])))
+                kept = 1 / (1 + step * (settings.factor_l2 + factor_prior[key] / max(1.0, w[key, COUNT])))
                 for f in range(rank):
                     v[key, f] = kept * (v[key, f] - step * slope * x * (total[f] - pulled[key, f] * x))
     return log_loss, squared_error

@@ -9,10 +9,10 @@ from paramserver.models.batches import Batch
 from paramserver.wire.errors import ModelError, did_you_mean
 
 
-def check_l2(l2: Any, option: str = "l2") -> None:
-    """Check that a penalty is a number of 0 or more."""
-    if isinstance(l2, bool) or not isinstance(l2, int | float) or not 0 <= l2 < float("inf"):
-        raise ModelError(f"option {option!r} is {l2!r}; a finite number of 0 or more is expected")
+def check_not_negative(option: str, value: Any) -> None:
+    """Check that an option is a finite number of 0 or more."""
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < float("inf"):
+        raise ModelError(f"option {option!r} is {value!r}; a finite number of 0 or more is expected")
 
 
 def check_scale(scale: Any) -> None:

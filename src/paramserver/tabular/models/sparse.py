@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,24 +16,30 @@ from paramserver.tabular.models.online_newton import Memory, learn_scores
 from paramserver.tabular.models.option_checks import (
     check_choice,
     check_count,
-    check_l2,
+    check_not_negative,
     check_scale,
     describe_classes,
 )
+from paramserver.tabular.models.weight_prior import DRIFT, precision_after_drift
 from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors.embeddings import Keys, Table
 
 #: The first intercept is at most this far from 0, because the first batch may hold only one class.
 _MAX_INITIAL_LOG_ODDS = 4.0
+#: The tensors that record what `learn` has seen. They have no gradient.
+_SUMS = ("memory", "column_memory")
 
 
-class _SparseModel:
+class ClickModel:
     """A model with one score for each example: the log-odds of the second class, or a value if it does not classify.
 
     Unless a subclass adds to it, the score is the intercept `b` plus a weight from the table `w` for each feature.
+    With an earlier model as `start`, `drift` is added to the variance of the intercept and of each weight, so that they
+    follow the new data; see `weight_prior`.
     """
 
     l2 = 0.0
+    drift = DRIFT
 
     def tables(self) -> dict[str, Table]:
         """Return the table of the weights."""
@@ -52,21 +59,34 @@ class _SparseModel:
         return dict.fromkeys(self.tables(), np.asarray(batch.x.indices, dtype=np.int64))
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
-        """Return the intercept that fits the labels of the batch, and the empty `memory` of `learn`.
+        """Return the intercept that fits the labels of the batch, and the empty sums of `learn`.
 
         Raises:
             ModelError: if the model classifies, but the labels are not two classes.
         """
-        memory = np.array(Memory(), batch.y.dtype)
+        sums = {
+            "memory": np.array(Memory(), batch.y.dtype),
+            "column_memory": np.zeros((batch.columns, 2), batch.y.dtype),
+        }
         if not self.classifies(batch):
-            return {"b": batch.mean_label, "memory": memory}
+            return {"b": batch.mean_label, **sums}
         if batch.classes not in (1, 2):
             raise ModelError(
                 f"{type(self).__name__} needs labels 0/1 or -1/+1 to classify; found {describe_classes(batch)}"
             )
         negatives, positives = 0.5 + np.bincount(batch.labels, batch.weights, minlength=2)
         log_odds = np.clip(np.log([positives / negatives]), -_MAX_INITIAL_LOG_ODDS, _MAX_INITIAL_LOG_ODDS)
-        return {"b": log_odds.astype(batch.y.dtype), "memory": memory}
+        return {"b": log_odds.astype(batch.y.dtype), **sums}
+
+    def start_from(self, earlier: Mapping[str, NDArray[Any]], initial: Params) -> Params:
+        """Return an earlier model's tensors with a less certain intercept. For the rows of `w`, see `add_drift`."""
+        # Parameters from another program have no sums.
+        params = {name: initial[name] for name in _SUMS} | dict(earlier)
+        if params["memory"].shape == initial["memory"].shape:
+            memory = Memory(*params["memory"].tolist())
+            precision = precision_after_drift(memory.intercept_precision, memory.examples, self.drift)
+            params["memory"] = np.array(memory._replace(intercept_precision=precision))
+        return params
 
     def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
         """Learn example by example, and return the mean loss; see `online_newton`."""
@@ -92,7 +112,7 @@ class _SparseModel:
 
 
 @dataclass(frozen=True)
-class SparseLogisticRegression(_SparseModel):
+class SparseLogisticRegression(ClickModel):
     """Mean log loss of two classes, labelled 0/1 or −1/+1, with one weight per feature in the table `w`.
 
     The weights start at zero. With the optimizer `ftrl` this is the model of McMahan et al., "Ad Click Prediction:
@@ -102,6 +122,11 @@ class SparseLogisticRegression(_SparseModel):
     Warning: with other optimizers hardly any weight is zero. Interactions between features are not learned.
     """
 
+    drift: float = DRIFT
+
+    def __post_init__(self) -> None:
+        check_not_negative("drift", self.drift)
+
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss and its gradient."""
         loss, delta = log_loss(self._scores(params, batch), batch.labels, batch.weights)
@@ -110,7 +135,7 @@ class SparseLogisticRegression(_SparseModel):
 
 
 @dataclass(frozen=True)
-class FactorizationMachine(_SparseModel, Penalised):
+class FactorizationMachine(ClickModel, Penalised):
     """Second-order factorization machine: a weight (table `w`) and `rank` factors (table `v`) for each feature.
 
         s(x) = b + Σᵢ wᵢ·xᵢ + Σ_{i<j} ⟨vᵢ, vⱼ⟩·xᵢ·xⱼ
@@ -127,11 +152,13 @@ class FactorizationMachine(_SparseModel, Penalised):
     scale: float = 0.05
     l2: float = 0.0
     loss: str = "auto"
+    drift: float = DRIFT
 
     def __post_init__(self) -> None:
         check_count("rank", self.rank, least=1)
         check_scale(self.scale)
-        check_l2(self.l2)
+        check_not_negative("l2", self.l2)
+        check_not_negative("drift", self.drift)
         check_choice("loss", self.loss, ("auto", "logistic", "squared"))
 
     def tables(self) -> dict[str, Table]:
@@ -173,7 +200,7 @@ class FactorizationMachine(_SparseModel, Penalised):
 
 def _dense_gradient(params: Params, delta: NDArray[Any]) -> Params:
     """Return the gradient outside the tables, given the derivative of the loss for each score."""
-    return {"b": delta.sum(keepdims=True), "memory": np.zeros_like(params["memory"])}
+    return {"b": delta.sum(keepdims=True)} | {name: np.zeros_like(params[name]) for name in _SUMS}
 
 
 def _weighted_sum(params: Params, batch: Batch) -> NDArray[Any]:

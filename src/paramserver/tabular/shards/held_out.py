@@ -11,8 +11,8 @@ import numpy as np
 from paramserver.models.batches import Batch
 from paramserver.models.loading import session_objects
 from paramserver.models.model import Model
+from paramserver.tabular.category_weights import parameters_to_predict
 from paramserver.tabular.encoding import Encoding
-from paramserver.tabular.linear_units import centre_categories
 from paramserver.tabular.readers.formats import DataReader
 from paramserver.tabular.shards.scoring import ScoringReader
 from paramserver.tabular.shards.shard import MappedFile, mapped_file
@@ -49,7 +49,7 @@ class HeldOutTable:
 
     def parameters_to_score(self, theta: dict[str, Array]) -> dict[str, Array]:
         """Return θ so that it predicts unseen categories as the saved model will."""
-        return centre_categories(self.job, self.encoding, theta)
+        return parameters_to_predict(self.job, self.encoding, theta)
 
     def open_part(self, part: int, parts: int) -> BlockReader:
         """Read only the pieces that a part needs."""

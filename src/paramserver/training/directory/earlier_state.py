@@ -17,9 +17,12 @@ from paramserver.models.built_in import BUILT_IN
 from paramserver.models.embeddings import PLACEHOLDER
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import method_loader
+from paramserver.models.model import Model
 from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.snapshots.parameters import Contents, Parameters
 from paramserver.system.mapped_files import release_pages
+from paramserver.tabular.models.sparse import ClickModel
+from paramserver.tabular.models.weight_prior import add_drift
 from paramserver.tabular.saved_model import read_description
 from paramserver.tabular.warm_start import START_FILE
 from paramserver.training.directory.start_run import read_last_snapshot, start_run
@@ -38,9 +41,16 @@ _NOT_CARRIED = START_NOTE_PREFIX + "the optimizer's state is not carried over, b
 
 
 def read_earlier_state(
-    job: Job, access: Access, tables: Mapping[str, Table], theta: Mapping[str, Array]
+    job: Job, access: Access, model: Model, tables: Mapping[str, Table], theta: Mapping[str, Array]
 ) -> EarlierState:
     """Return what a job takes over besides its first parameters `theta`, with a note that says so or gives a reason."""
+    state = _read_state(job, access, tables, theta)
+    if isinstance(model, ClickModel) and job.train.uses_local_steps:
+        return state._replace(forget={"w": partial(add_drift, model.drift)})
+    return state
+
+
+def _read_state(job: Job, access: Access, tables: Mapping[str, Table], theta: Mapping[str, Array]) -> EarlierState:
     name = job.task.start
     if not isinstance(name, str) or isinstance(access.objects.get(name), dict) or Path(name).name == START_FILE:
         # Arrays are only initial values.

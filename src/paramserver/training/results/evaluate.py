@@ -18,6 +18,7 @@ from paramserver.models.loading.access import Access
 from paramserver.models.model import Model, loss_of, metrics
 from paramserver.models.model import evaluate as evaluate_model
 from paramserver.models.score_total import EXACT_AUC_ROWS, ScoreTotal
+from paramserver.tabular.category_weights import parameters_to_predict
 from paramserver.tabular.linear_units import needs_unit_conversion, to_data_units
 from paramserver.tabular.shards.scoring import held_out_blocks
 from paramserver.tabular.training_data import encoding_of
@@ -49,12 +50,18 @@ class HeldOutData:
     ) -> None:
         if not status.HasField("stats"):
             raise NotReady("the workers have not read the training data yet")
-        self._read = partial(held_out_blocks, job, encoding_of(job, status), access, model, key)
+        self._job = job
+        self._encoding = encoding_of(job, status)
+        self._read = partial(held_out_blocks, job, self._encoding, access, model, key)
         first = [*islice(self._read(), CHECKED_BLOCKS)]
         self._kept = first if len(first) < CHECKED_BLOCKS else None
 
     def __iter__(self) -> Iterator[Batch]:
         return self._read() if self._kept is None else iter(self._kept)
+
+    def parameters_to_score(self, theta: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+        """Return θ, in the units of training, so that it predicts unseen categories as the saved model will."""
+        return parameters_to_predict(self._job, self._encoding, theta)
 
 
 def in_data_units(status: pb.StatusResponse, theta: dict[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:

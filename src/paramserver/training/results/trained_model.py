@@ -28,12 +28,14 @@ from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.model import Model, call
 from paramserver.system.new_files import write_text
+from paramserver.tabular.category_weights import parameters_to_predict
 from paramserver.tabular.columns.hashing import hash_categories
 from paramserver.tabular.encoding import Encoding, add_unknown_categories, warn_of_unknown_categories
-from paramserver.tabular.linear_units import LINEAR_MODELS, to_training_units
+from paramserver.tabular.linear_units import to_training_units
 from paramserver.tabular.readers.copied_columns import open_copied_columns
 from paramserver.tabular.readers.formats import known_columns, stream_source
 from paramserver.tabular.readers.memory import open_table
+from paramserver.tabular.recipes import LINEAR_MODELS
 from paramserver.tabular.saved_model import (
     DATA_FILE,
     JOB_FILE,
@@ -340,7 +342,7 @@ class TrainedModel:
         else:
             reader = ScoringReader(self.job, "the data", self._encoding, self.model)
             blocks = reader.read_all(self._open(data, has_label=True))
-        return score(self.model, self._training_theta, blocks, self.job.train.seed)
+        return score(self.model, self._theta_to_predict, blocks, self.job.train.seed)
 
     def save(self, folder: str | Path) -> None:
         """Write the model to a directory, from which `load` reads it. An earlier saved model there is replaced.
@@ -398,7 +400,7 @@ class TrainedModel:
         """Yield what a method of the model returns for the rows, block by block."""
         if not hasattr(self.model, method):
             raise ModelError(f"{type(self.model).__name__} has no method {method!r}")
-        theta = self._training_theta
+        theta = self._theta_to_predict
         for batch in self._blocks_without_labels(x):
             with unchanged(theta.values()):
                 params = with_rows(self.model, theta, batch, self.job.train.seed)
@@ -429,9 +431,10 @@ class TrainedModel:
         warn_of_unknown_categories(unknown)
 
     @property
-    def _training_theta(self) -> dict[str, Array]:
+    def _theta_to_predict(self) -> dict[str, Array]:
         with unchanged(self.theta.values()):
-            return to_training_units(self.job, self._encoding, self.theta)
+            theta = to_training_units(self.job, self._encoding, self.theta)
+            return parameters_to_predict(self.job, self._encoding, theta)
 
     def _open(self, data: Any, has_label: bool) -> Iterable[Source]:
         is_row = isinstance(data, dict) and not any(map(np.ndim, data.values()))

@@ -300,7 +300,7 @@ class TrainingAttempt:
         notes = []
         if test is not None:
             try:
-                metrics = evaluate(job, training_theta, test, model)
+                metrics = evaluate(job, test.parameters_to_score(training_theta), test, model)
             except (ParamserverError, OSError, MemoryError) as error:
                 # Raising would cost the caller the trained model.
                 notes.append(

@@ -30,7 +30,7 @@ class Settings(TypedDict, total=False):
     - Section `server`: durability, snapshot_every_s, lease_s, stuck_s, absent_s, balance, table_max_rows,
       table_max_age.
     - Section `wire`: push, pull, error_feedback, exact_every.
-    - Options of built-in models: l2, alpha, loss, hidden, activation, output, rank, scale.
+    - Options of built-in models: l2, alpha, loss, hidden, activation, output, drift, rank, scale.
     - PyTorch modules: loss, metrics, device, amp.
     - Whole sections, as dicts: task, train, optimizer, stop, wire, privacy.
     """
@@ -114,6 +114,7 @@ class Settings(TypedDict, total=False):
     hidden: Sequence[int]
     activation: str
     output: str
+    drift: float
     rank: int
     scale: float
     metrics: Mapping[str, Callable[[Any, Any], Any]]
