@@ -36,7 +36,7 @@ def main() -> None:
         if missing := [name for name in real_data.FILES if not (options.data / name).is_file()]:
             parser.error(f"{options.data} lacks {', '.join(missing)}: see benchmarks/clicks/real_data.py")
     elif "real" in options.parts:
-        parser.error("the part real needs --data FOLDER: see benchmarks/clicks/real_data.py")
+        parser.error("the part 'real' needs --data FOLDER: see benchmarks/clicks/real_data.py")
     for name in sorted({*options.parts} - {*parts}):
         parser.error(f"there is no part {name!r}: choose from {', '.join(parts)}")
     for name in options.parts or parts:

@@ -1,4 +1,4 @@
-"""Reads real click and rating data. The files are not in the repository, because not all of them may be passed on.
+"""Reads real click and rating data. The files are not in the repository, because some may not be redistributed.
 
     frappe.validation.libfm, frappe.test.libfm   `data/frappe` in hexiangnan/neural_factorization_machine on GitHub
     u.data                                       MovieLens 100K, from grouplens.org

@@ -98,6 +98,24 @@ def test_a_factorization_machine_learns_interactions() -> None:
     assert factors < linear - 0.02
 
 
+@pytest.mark.parametrize("effects", [(1, 1, 1, 1, 1), (2, 0, 0, 0, 0)], ids=str)
+def test_large_effects_without_interactions_do_not_make_the_factors_fit_noise(effects: tuple[float, ...]) -> None:
+    rng = np.random.default_rng(1)
+    table = pd.DataFrame(rng.integers(50, size=(15_000, 5))).add_prefix("id")
+    ids = [*table]
+    noise = rng.normal(size=len(table))
+    table[LABEL] = noise + sum(rng.normal(0, sd, 50)[table[name]] for name, sd in zip(ids, effects, strict=True))
+    result = train(FACTORS, table[:10_000], hash=ids)
+    assert result.evaluate(table[10_000:])["rmse"] < 1.03 * noise[10_000:].std()
+
+
+def test_parameters_without_column_names_can_start_a_model_with_other_columns() -> None:
+    table = clicks(2000, 0)
+    before = train(LINEAR, table.drop(columns="site"), hash=["user", "ad"])
+    now = train(LINEAR, table[["site", "ad", "user", LABEL]], start=dict(before.theta), epochs=1)
+    assert loss(now, clicks(5000, 1)) < loss(before, clicks(5000, 1))
+
+
 @pytest.mark.long
 @both_models
 def test_real_criteo_rows_are_predicted_better_than_by_a_constant(use: str) -> None:

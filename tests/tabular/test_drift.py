@@ -69,3 +69,8 @@ def test_an_invalid_or_useless_drift_is_refused(use: str) -> None:
         train(use, table, drift=-0.1)
     with pytest.raises(ps.JobError, match=r"drift = 0\.01 has no effect here"):
         train(use, table, drift=0.01, optimizer="ftrl")
+
+
+def test_an_inherited_drift_does_not_prevent_another_optimizer() -> None:
+    before = train(LINEAR, clicks(100, 0), drift=0.01)
+    assert train(LINEAR, clicks(100, 1), start=before, optimizer="ftrl").status == "done"

@@ -67,7 +67,9 @@ def test_the_next_day_keeps_the_frequencies_of_the_first() -> None:
     assert_unseen_is_the_mean(model, first)
 
 
-def test_a_number_named_like_an_id_gets_the_advice_to_hash_it() -> None:
-    table = visits(200, 0).assign(shop_id=np.arange(200) % 20)
+@pytest.mark.parametrize("name", ["shop_id", "shopId"])
+def test_a_number_named_like_an_id_gets_the_advice_to_hash_it(name: str) -> None:
+    table = visits(200, 0).assign(**{name: np.arange(200) % 20, "paid": 1})
     (note,) = ps.train("logistic_regression", table, label="bought", workers=0).data.notes
-    assert "set hash = ['shop_id']" in note
+    assert f"column {name!r}" in note
+    assert "add it to `hash`" in note

@@ -88,6 +88,15 @@ def test_unweighted_sites_get_one_warning(tmp_path: Path) -> None:
     assert 'set weighted=True, or use mode="sync"' in note
 
 
+def test_a_sparse_model_at_sites_stays_unweighted_and_counts_each_row_once(tmp_path: Path) -> None:
+    data = {"source": "rows.csv", "label": "price", "sites": len(SITES), "hash": ["a"]}
+    training = train_at_sites(tmp_path, sites_job(tmp_path, "factorization_machine", data=data), "south")
+    assert training.theta["memory"][0] == pytest.approx(sum(rows for rows, *_ in SITES.values()))
+    (note,) = [note for note in TrainingData.of(describe_job(training.controller)).notes if "sync" in note]
+    assert "weighted" not in note
+    assert "times as much" not in note
+
+
 @pytest.mark.parametrize(
     ("model", "sections", "is_weighted", "rate"),
     [

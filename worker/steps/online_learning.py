@@ -1,4 +1,4 @@
-"""Local steps of a model with embedding tables, which its method `learn` takes example by example.
+"""Local steps of a model with embedding tables. Its `learn` method takes them one example at a time.
 
 Each shard pushes its share of a step's change, and the server adds it to θ. So a worker does the same in every mode.
 It need not know that the mode has changed, or that a round has closed without some shards.
@@ -75,7 +75,7 @@ class OnlineLearning:
         return indexed.keys
 
     def learn(self, theta: Params, shard: int, step: int) -> tuple[float, Params, int]:
-        """Return the mean loss, this shard's share of the old θ minus the new θ per sample, and the number of samples.
+        """Return the mean loss, (old θ − new θ) / (`Batch.shards` · samples), and the number of samples.
 
         `theta` contains the rows of the keys that `keys` returned for this step.
 

@@ -1,7 +1,7 @@
-"""Moves the mean weight of a one-hot encoded column into the intercept, which changes only unseen categories.
+"""Moves the mean weight of a one-hot encoded column into the intercept.
 
-Every known category has exactly one feature of its column, so it gets the same score afterwards. An unseen category has
-none, so it gets the mean.
+This changes only the predictions for unseen categories. A known category has exactly one feature of its column, so it
+keeps its score. An unseen category has none, so it gets the mean.
 """
 
 from __future__ import annotations

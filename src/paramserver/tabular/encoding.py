@@ -306,8 +306,8 @@ def warn_of_unknown_categories(unknown: Counter[tuple[str, str]]) -> None:
     for name in dict.fromkeys(name for name, _ in unknown):
         counts = {category: count for (each, category), count in unknown.items() if each == name}
         log.warning(
-            "column %r: %d of the rows have a category that the training data did not have, such as %s. The model "
-            "predicts them without this column",
+            "column %r: %d of the rows have a category that the training data did not have, such as %s. Built-in "
+            "models use the column's average effect for them",
             name,
             sum(counts.values()),
             safe_repr(next(iter(counts))),

@@ -41,7 +41,7 @@ def to_data_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> d
     mean, deviation = label_scaling(encoding.stats) or (0.0, 1.0)
     scaled = {name: theta[name].astype(np.float64) * deviation for name in ("w", "b")}
     if job.optimizer.uses_line_search:
-        # The penalty is so weak that the search would need a third more rounds to do this.
+        # The penalty is so weak that the search would need a third more rounds to centre the weights itself.
         scaled = with_lowest_penalty(encoding, scaled)
     w = np.ascontiguousarray((scaled["w"].T / features.std).T)
     return {**theta, "w": w, "b": scaled["b"] + mean - _dot(w, features.mean)}

@@ -107,6 +107,8 @@ def choose_method(sections: Sections, use: str, profile: DataProfile, earlier: J
         cause = _inherit_optimizer(sections, earlier) or cause
     if use in _SPARSE_MODELS and "name" not in optimizer:
         _refuse_scaled_pushes(sections.get("train", {}), use)
+    if use in CLICK_MODELS and cause and sections.get("train", {}).get("local_update") != "difference":
+        _refuse_drift(sections["task"].get("options", {}), use, cause, earlier)
     if use in CLICK_MODELS and optimizer.get("name") == "ftrl":
         _choose_ftrl_steps(sections, profile)
     return cause
@@ -135,11 +137,6 @@ def choose_steps(sections: Sections, use: str, rows: int, is_replaced: bool) -> 
         sections["online"] = _online_section(sections, use).model_dump()
         if use in CLICK_MODELS:
             _refuse_quantization(sections.get("wire", {}), use)
-    elif use in CLICK_MODELS and (drift := sections["task"].get("options", {}).get("drift")):
-        raise JobError(
-            f"drift = {drift!r} has no effect here, because {use} takes steps on batches instead of learning example "
-            "by example: set drift=0, or train with the default optimizer"
-        )
 
 
 def describe_method(sections: Sections, use: str, cause: str) -> str:
@@ -303,13 +300,23 @@ def _choose_ftrl_steps(sections: Sections, profile: DataProfile) -> None:
 
 
 def _refuse_scaled_pushes(train: Mapping[str, Any], use: str) -> None:
-    """Refuse keys that scale each push outside `sync`. Falling back to batches would make the mode change the model."""
+    """Refuse keys that scale each push outside `sync`. With a fallback, the method would depend on the mode."""
     for key in ("weighted", "staleness_scaling"):
         if train.get(key) is True and train.get("mode", "sync") != "sync" and "local_update" not in train:
             raise JobError(
                 f"{key}=True cannot be combined with the default method of {use}, which learns example by example and "
                 f'scales its own pushes: leave out {key}, or name an optimizer, such as optimizer="adagrad"'
             )
+
+
+def _refuse_drift(options: Mapping[str, Any], use: str, cause: str, earlier: Job | None) -> None:
+    """Refuse `drift` for a model that takes steps on batches, unless the value is only inherited."""
+    drift = options.get("drift")
+    if drift and (earlier is None or drift != earlier.task.options.get("drift")):
+        raise JobError(
+            f"drift = {drift!r} has no effect here: {use} takes steps on batches instead of learning example by "
+            f"example, because of {cause}. Leave out drift"
+        )
 
 
 def _refuse_quantization(wire: Mapping[str, Any], use: str) -> None:

@@ -189,8 +189,8 @@ def _many_categories_notes(job: Job, stats: pb.DatasetStats) -> list[str]:
             name = repr(stats.columns[column]) if column < len(stats.columns) else str(column)
             if count:
                 effect = (
-                    f"the {count} most frequent have a feature each, and the others share one. If they are ids, a "
-                    f"sparse model with hash = [{name}] gives each its own weight"
+                    f"the {count} most frequent have a feature each, and the others share one. If they are ids, add "
+                    f"{name} to `hash`, with which a sparse model gives each its own weight"
                 )
             else:
                 effect = (
@@ -210,14 +210,17 @@ def _unequal_sites_warning(job: Job, stats: pb.DatasetStats) -> str:
     small = min(stats.sites, key=lambda site: site.rows)
     large = max(stats.sites, key=lambda site: site.rows)
     factor = large.rows / small.rows
+    # A model that learns example by example scales each push by its number of rows.
+    pushes_count_alike = train.mode != "sync" and not train.weighted and job.online is None
     if train.mode == "async" and not train.weighted and len(stats.sites) > 1:
-        sizes = f", and {_describe_rows(small, large, factor)}" if factor > _MAX_ROW_WEIGHT_RATIO else ""
+        is_unequal = pushes_count_alike and factor > _MAX_ROW_WEIGHT_RATIO
+        sizes = f", and {_describe_rows(small, large, factor)}" if is_unequal else ""
         weighted = "" if train.uses_local_steps else "set weighted=True, or "
         return (
             f"in mode async, the slowest site trains alone at the end{sizes}. If the sites differ, this makes the "
             f'model worse: {weighted}use mode="sync"'
         )
-    if train.mode != "sync" and not train.weighted:
+    if pushes_count_alike:
         why = f'in mode {train.mode}, all sites make equally many updates. Use mode="sync"'
     elif train.is_robust:
         why = f'aggregate = {train.aggregate!r} treats all shards alike. Use aggregate="mean"'

@@ -128,7 +128,7 @@ class WarmStart(NamedTuple):
         if reads_examples(model):
             start = _for_module(start, initial, tables)
         if isinstance(model, ClickModel):
-            start = model.start_from(start, initial)
+            start = model.start_from(start, initial, has_same_columns=self.job is not None)
         if job.task.use in BUILT_IN and encoding.features > trained_by[1].features:
             start = _with_new_features(start, initial)
         theta = {

@@ -19,6 +19,7 @@ def job(**sections: dict[str, Any]) -> Job:
 def test_async_divides_the_learning_rate_by_the_updates_of_a_step() -> None:
     assert async_changes(job()) == {"train.mode": "async", "optimizer.learning_rate": 0.025}
     assert async_changes(job(train={"reduce": "sum"})) == {"train.mode": "async"}
+    assert async_changes(job(online={"epochs": 1})) == {"train.mode": "async"}
     assert async_changes(job(train={"aggregate": "median"})) == {}
 
 

@@ -20,7 +20,7 @@ from paramserver.wire.errors import DataError
 from paramserver.wire.statistics.labels import common_type
 
 #: Usual names of columns that only identify the rows; `df.reset_index()` creates "index".
-_ID_NAME = re.compile(r"index|level_0|(.*[_ ])?id|row|(row[_ ]?)?(number|num|no|nr)", re.IGNORECASE)
+_ID_NAME = re.compile(r"index|level_0|(.*[_ ])?id|(?-i:.*[a-z]I[dD])|row|(row[_ ]?)?(number|num|no|nr)", re.IGNORECASE)
 #: A text column is useless if more than this share of its values are distinct.
 _MAX_DISTINCT_SHARE = 0.9
 #: With fewer rows than this, the share of distinct values is not checked.
@@ -202,9 +202,9 @@ class TableReader:
             if column.kind == "number" and _ID_NAME.fullmatch(column.name):
                 yield (
                     f"{origin}: column {column.name!r} is used as a number, but its name looks like that of an id. If "
-                    f"it names users, items or the like, set hash = [{column.name!r}] for a sparse model or a PyTorch "
-                    f"module, and categories = [{column.name!r}] for other models. If it only names the rows, leave it "
-                    f"out: ignore = [{column.name!r}]"
+                    "it identifies users, items or the like, add it to `hash` for a sparse model or a PyTorch module, "
+                    "or to `categories` for other models. If it is just a row id, leave it out: "
+                    f"ignore = [{column.name!r}]"
                 )
 
 

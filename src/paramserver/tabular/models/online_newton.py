@@ -12,10 +12,8 @@ that it cannot see, and contributes 1/n of the change. The sum then has the evid
 whether the server applies the changes together or one by one. This is the scaled local problem of Ma et al., "Adding
 vs. Averaging in Distributed Primal-Dual Optimization", 2015, with a separate scale for each key.
 
-**The factors.** Their penalty follows the prior of their column, because ids that matter much alone may also interact
-much. It never rises above its first value, because other ids matter only in pairs. Within a step, the score is
-linearised around the pulled factors (Gauss-Newton). Otherwise the changes of two keys would multiply, and so would
-their noise.
+**The factors** have a penalty that follows the prior of their column. Within a step, the score is linearised around the
+pulled factors (Gauss-Newton). Otherwise the changes of two keys would multiply, and so would their noise.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
 from paramserver.tabular.models import weight_prior
-from paramserver.tabular.models.weight_prior import COUNT, INITIAL_VARIANCE, PRECISION, WEIGHT
+from paramserver.tabular.models.weight_prior import COUNT, PRECISION, WEIGHT
 from paramserver.wire.tensors import kernels
 
 #: The largest curvature of the log loss. Regression labels are scaled so that their squared error has it too.
@@ -40,8 +38,6 @@ MAX_CURVATURE = 0.25
 MAX_JUMP = 8.0
 #: A feature is scaled down if its root mean square is larger than this.
 LARGE_VALUE = 3.0
-#: The prior precision of a factor, as a multiple of that of its key's weight.
-FACTOR_PENALTY = 6.0
 #: Factors start near a saddle point, and leave it sooner with this multiple of the Newton step.
 FACTOR_RATE = 12.0
 
@@ -91,7 +87,12 @@ def learn_scores(
     columns = weight_prior.columns_of_keys(places, len(counts), len(column_memory))
     variances = weight_prior.prior_variances(column_memory)
     prior = (features / (rate * variances))[columns]
-    factor_prior = (FACTOR_PENALTY * features / np.maximum(variances, INITIAL_VARIANCE))[columns]
+    factor_prior = np.empty(0)
+    if "v" in params:
+        examples = pulled["w"][:, COUNT] + (repeats * counts if batch.epoch == 0 else 0)
+        squared_slope = examples_per_weight * (squared_error if is_logistic else MAX_CURVATURE)
+        noise = np.sqrt(examples * squared_slope * features)
+        factor_prior = weight_prior.factor_penalties(variances, columns, counts, noise, features)
     log_loss_sum, squared_error_sum = _compiled_loop(values.dtype)(
         local["w"],
         local.get("v", no_factors),

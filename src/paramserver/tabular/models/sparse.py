@@ -53,8 +53,8 @@ class ClickModel:
         """
         if isinstance(batch.x, np.ndarray):
             raise ModelError(
-                "the features are dense; a model with tables needs sparse data: a scipy.sparse matrix, an svmlight "
-                "file, or a table with columns in `hash`"
+                "the features are dense, but this model needs sparse data: name the columns of ids in `hash`, such as "
+                'hash = ["user", "item"], or give a scipy.sparse matrix or an svmlight file'
             )
         return dict.fromkeys(self.tables(), np.asarray(batch.x.indices, dtype=np.int64))
 
@@ -78,10 +78,13 @@ class ClickModel:
         log_odds = np.clip(np.log([positives / negatives]), -_MAX_INITIAL_LOG_ODDS, _MAX_INITIAL_LOG_ODDS)
         return {"b": log_odds.astype(batch.y.dtype), **sums}
 
-    def start_from(self, earlier: Mapping[str, NDArray[Any]], initial: Params) -> Params:
+    def start_from(self, earlier: Mapping[str, NDArray[Any]], initial: Params, has_same_columns: bool) -> Params:
         """Return an earlier model's tensors with a less certain intercept. For the rows of `w`, see `add_drift`."""
         # Parameters from another program have no sums.
         params = {name: initial[name] for name in _SUMS} | dict(earlier)
+        if not has_same_columns:
+            # Its rows belong to positions, and nothing says which column was at which.
+            params["column_memory"] = initial["column_memory"]
         if params["memory"].shape == initial["memory"].shape:
             memory = Memory(*params["memory"].tolist())
             precision = precision_after_drift(memory.intercept_precision, memory.examples, self.drift)

@@ -5,6 +5,10 @@ their number does not matter (Ross, Mineiro and Langford, "Normalized Online Lea
 variance is estimated from how well the earlier examples of its keys predict their later ones (empirical Bayes). A
 sparse matrix does not say which features belong together, so it counts as one column.
 
+**Factors.** Ids with large effects of their own often interact strongly too, so the penalty on their factors falls as
+their column's variance rises. It stops falling where the factors would fit noise. It never rises above its initial
+value, because some ids matter only through interactions.
+
 **Change.** Between a model and the next one that starts from it, the true weights take a step of a random walk, as in
 a Kalman filter. The weights keep their values, but become less certain, so new examples move them further.
 """
@@ -23,8 +27,10 @@ WEIGHT, PRECISION, COUNT = range(3)
 INITIAL_VARIANCE = 1.5
 #: The estimate is noisy, and a column whose variance fell to 0 would never learn again.
 MIN_VARIANCE = 0.25
-#: The default variance of a step of the random walk. Three times as much follows a change slightly sooner, but then
-#: days with few rows add noise.
+#: The prior precision of a factor, as a multiple of that of its key's weight.
+FACTOR_PENALTY = 6.0
+#: The default variance of a step of the random walk. Tripling it tracks changes slightly faster, but then days with few
+#: rows add noise.
 DRIFT = 0.001
 
 
@@ -32,8 +38,8 @@ def prior_variances(column_memory: NDArray[Any]) -> NDArray[np.float64]:
     """Return for each column the variance that a score would have if all columns were like it, shape (columns,).
 
     Args:
-        column_memory: the sums of `variance_evidence`, shape (columns, 2). Their ratio estimates the variance, and the
-            second is the precision of that estimate, with which it is averaged with `INITIAL_VARIANCE`.
+        column_memory: the sums of `variance_evidence`, shape (columns, 2). Their ratio estimates the variance. The
+            second is the precision of that estimate, which weights it against `INITIAL_VARIANCE`.
     """
     covariance, information = column_memory.astype(np.float64).T
     weight = 1 / INITIAL_VARIANCE**2
@@ -63,14 +69,42 @@ def variance_evidence(
         prior: the prior precision of each key, shape (keys,).
         features: the mean of ‖x‖², which is the number of columns if all values are 1.
     """
-    # Use the first prior here. With the current one, the estimate would depend on how soon it was first updated, and so
-    # on the mode and the shards.
-    first_prior = features / INITIAL_VARIANCE
-    share = (first_prior / (first_prior + pulled[:, PRECISION])) ** 2
+    # Use the initial prior here. With the current one, the estimate would depend on how soon it was first updated, and
+    # so on the mode and the shards.
+    initial_prior = features / INITIAL_VARIANCE
+    share = (initial_prior / (initial_prior + pulled[:, PRECISION])) ** 2
     earlier_evidence = pulled[:, WEIGHT] * (prior + pulled[:, PRECISION])
     covariance = share * evidence[:, WEIGHT] * earlier_evidence / features
     information = share * evidence[:, PRECISION] * pulled[:, PRECISION] / features**2
     return covariance, information
+
+
+def factor_penalties(
+    variances: NDArray[np.float64],
+    columns: NDArray[np.intp],
+    counts: NDArray[np.int64],
+    noise: NDArray[np.float64],
+    features: float,
+) -> NDArray[np.float64]:
+    """Return the prior precision of the factors of each key of a batch, shape (keys,).
+
+    Args:
+        variances: the result of `prior_variances`, shape (columns,).
+        columns: the column of each key, shape (keys,).
+        counts: how often each key occurs in the batch, shape (keys,).
+        noise: the gradient of each key's factors that noise alone would cause, for factors of 1; shape (keys,).
+        features: the mean of ‖x‖².
+    """
+    initial = FACTOR_PENALTY * features / INITIAL_VARIANCE
+    by_column = FACTOR_PENALTY * features / np.maximum(variances, INITIAL_VARIANCE)
+    # Two keys fit noise if the product of their penalties is below that of their noise. So a key's penalty may be below
+    # its noise only as far as that of another column is above. A single column is paired with itself.
+    noise_ratios = np.bincount(columns, counts * noise, len(variances)) / max(1, counts.sum() / len(variances))
+    noise_ratios /= by_column
+    lowest_two = np.sort(noise_ratios)[:2]
+    lowest_other = np.where(noise_ratios == lowest_two[0], lowest_two[-1], lowest_two[0])
+    floor = noise * np.minimum(1, lowest_other)[columns]
+    return np.asarray(np.clip(floor, by_column[columns], initial))
 
 
 def precision_after_drift(precision: Any, count: Any, drift: float) -> Any:
