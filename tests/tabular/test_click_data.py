@@ -109,6 +109,17 @@ def test_large_effects_without_interactions_do_not_make_the_factors_fit_noise(ef
     assert result.evaluate(table[10_000:])["rmse"] < 1.03 * noise[10_000:].std()
 
 
+def test_ids_with_large_effects_learn_their_interactions_beside_flags() -> None:
+    rng = np.random.default_rng(0)
+    table = pd.DataFrame(rng.integers(2, size=(20_000, 6))).add_prefix("flag")
+    table = table.assign(user=rng.integers(30, size=20_000), item=rng.integers(200, size=20_000))
+    ids = [*table]
+    pair = rng.normal(size=30)[table["user"]] * rng.normal(0, 1.5, 200)[table["item"]]
+    table[LABEL] = (rng.logistic(size=20_000) < rng.normal(0, 2, 200)[table["item"]] + pair).astype(int)
+    linear, factors = (loss(train(use, table[:12_000], hash=ids), table[12_000:]) for use in (LINEAR, FACTORS))
+    assert factors < linear - 0.02
+
+
 def test_parameters_without_column_names_can_start_a_model_with_other_columns() -> None:
     table = clicks(2000, 0)
     before = train(LINEAR, table.drop(columns="site"), hash=["user", "ad"])

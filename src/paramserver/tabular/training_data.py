@@ -189,8 +189,8 @@ def _many_categories_notes(job: Job, stats: pb.DatasetStats) -> list[str]:
             name = repr(stats.columns[column]) if column < len(stats.columns) else str(column)
             if count:
                 effect = (
-                    f"the {count} most frequent have a feature each, and the others share one. If they are ids, add "
-                    f"{name} to `hash`, with which a sparse model gives each its own weight"
+                    f"the {count} most frequent have a feature each, and the others share one. If they are ids, use a "
+                    f"sparse model and add {name} to `hash`, so that each gets its own weight"
                 )
             else:
                 effect = (

@@ -6,8 +6,8 @@ variance is estimated from how well the earlier examples of its keys predict the
 sparse matrix does not say which features belong together, so it counts as one column.
 
 **Factors.** Ids with large effects of their own often interact strongly too, so the penalty on their factors falls as
-their column's variance rises. It stops falling where the factors would fit noise. It never rises above its initial
-value, because some ids matter only through interactions.
+their column's variance rises. The penalty stops falling before the factors would fit noise. It never exceeds its
+initial value, because some ids matter only through interactions.
 
 **Change.** Between a model and the next one that starts from it, the true weights take a step of a random walk, as in
 a Kalman filter. The weights keep their values, but become less certain, so new examples move them further.
@@ -27,7 +27,7 @@ WEIGHT, PRECISION, COUNT = range(3)
 INITIAL_VARIANCE = 1.5
 #: The estimate is noisy, and a column whose variance fell to 0 would never learn again.
 MIN_VARIANCE = 0.25
-#: The prior precision of a factor, as a multiple of that of its key's weight.
+#: The initial prior precision of a factor, as a multiple of that of a weight.
 FACTOR_PENALTY = 6.0
 #: The default variance of a step of the random walk. Tripling it tracks changes slightly faster, but then days with few
 #: rows add noise.
@@ -39,7 +39,7 @@ def prior_variances(column_memory: NDArray[Any]) -> NDArray[np.float64]:
 
     Args:
         column_memory: the sums of `variance_evidence`, shape (columns, 2). Their ratio estimates the variance. The
-            second is the precision of that estimate, which weights it against `INITIAL_VARIANCE`.
+            second is that estimate's precision, which is its weight in an average with `INITIAL_VARIANCE`.
     """
     covariance, information = column_memory.astype(np.float64).T
     weight = 1 / INITIAL_VARIANCE**2
@@ -92,13 +92,14 @@ def factor_penalties(
         variances: the result of `prior_variances`, shape (columns,).
         columns: the column of each key, shape (keys,).
         counts: how often each key occurs in the batch, shape (keys,).
-        noise: the gradient of each key's factors that noise alone would cause, for factors of 1; shape (keys,).
+        noise: the typical gradient of each key's factors from label noise, if all others were 1; shape (keys,).
         features: the mean of ‖x‖².
     """
     initial = FACTOR_PENALTY * features / INITIAL_VARIANCE
     by_column = FACTOR_PENALTY * features / np.maximum(variances, INITIAL_VARIANCE)
-    # Two keys fit noise if the product of their penalties is below that of their noise. So a key's penalty may be below
-    # its noise only as far as that of another column is above. A single column is paired with itself.
+    # A pair of keys fits noise if the product of their penalties is less than the product of their noise levels. So a
+    # key's penalty may fall below its noise level only by the factor by which another column's penalty exceeds that
+    # column's noise level. A single column is paired with itself.
     noise_ratios = np.bincount(columns, counts * noise, len(variances)) / max(1, counts.sum() / len(variances))
     noise_ratios /= by_column
     lowest_two = np.sort(noise_ratios)[:2]
