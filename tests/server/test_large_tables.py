@@ -67,7 +67,7 @@ def test_the_best_tables_lie_on_disk_and_are_stored_once(
     assert train(run=tmp_path).theta_sha256 == expected.theta_sha256
     assert {*on_disk} == {True}
     with np.load(tmp_path / "theta.npz") as dense:
-        assert [*dense] == ["b", "column_memory", "memory"]
+        assert [*dense] == ["b", "memory", "column_memory"]
     model = ps.load(tmp_path)
     assert is_mapped(model.theta["v.rows"])
     assert (model.predict_proba(X) == expected.predict_proba(X)).all()
