@@ -18,7 +18,7 @@ from benchmarks.clicks.logs import LABEL, LogSpec, generate, random_spec
 from benchmarks.page import table
 
 #: The defaults were tuned on seeds below 100.
-FIRST_SEED = 2000
+FIRST_SEED = 3000
 LOGS = 48
 SHARDS = (1, 4, 32)
 #: With this many clicks, a log has enough rows to learn its interactions.
