@@ -88,7 +88,7 @@ def work(
         typer.Option(
             "--accept-code",
             help="Run the code that is sent with a job, instead of the copy in --base. Everyone who may submit jobs "
-            "can then run any program as this user.",
+            "can then run any code as this user.",
         ),
     ] = False,
     connect_timeout: Annotated[

@@ -283,7 +283,7 @@ class GradientComputation:
 def exit_as_model_error(error: Exception | SystemExit) -> Exception:
     """Convert a `SystemExit` from the user's code to a `ModelError`; return other errors unchanged."""
     if isinstance(error, SystemExit):
-        return ModelError(f"the model or the data function ended the program: {format_exit(error)}")
+        return ModelError(f"the model or the data function ended the process: {format_exit(error)}")
     return error
 
 

@@ -446,7 +446,7 @@ class ControlClient:
         return pulled, status
 
     def set(self, job: str = "", **settings: str | float | None) -> SettingsChange:
-        """Change settings of the running job, which may be a program's. Return when the change is on disk.
+        """Change settings of the running job. Return when the change is on disk.
 
         θ and the optimizer's state stay as they are. If the mode or one of its keys changes, workers repeat the steps
         in progress. To resume the job later, pass its original settings. The changes stay in effect.

@@ -22,7 +22,7 @@ from paramserver.wire.security.keys import key_file, old_key_file
 
 _PIECE_BYTES = 1 << 20
 
-#: If files still change after this many passes, another program is writing them.
+#: If files still change after this many passes, another process is writing them.
 _MAX_PASSES = 100
 
 
@@ -55,7 +55,7 @@ class OpenFiles:
         except OSError as error:
             advice = ". Start the server with a higher `ulimit -n`" if error.errno == errno.EMFILE else ""
             raise StateError(f"the server cannot open {error.filename}: {error.strerror}{advice}") from None
-        raise StateError(f"another program keeps changing files in {self._path}: make it write somewhere else")
+        raise StateError(f"another process keeps changing files in {self._path}: make it write somewhere else")
 
     def _list(self) -> dict[str, tuple[int, int]]:
         # Exclude the server's key files, which the operator may keep in this directory.
@@ -97,7 +97,7 @@ class OpenFiles:
                     except OSError as error:
                         raise StateError(f"the server cannot read {self._path / name}: {error.strerror}") from None
                     if len(piece) < count:
-                        raise StateError(f"another program has shortened {self._path / name}: repeat the backup")
+                        raise StateError(f"another process has shortened {self._path / name}: repeat the backup")
                     yield name, piece
 
     def close(self) -> None:

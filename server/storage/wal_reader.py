@@ -67,7 +67,7 @@ def records(
                     version = frame.version
                     yield read_record(frame), changes
         except (ValueError, KeyError, TypeError) as error:
-            raise StateError(f"log {file}: cannot be read by this program: {error}") from None
+            raise StateError(f"log {file}: cannot be read by this version: {error}") from None
     if durable > version and until is None and is_newest:
         broken = "\n  ".join(str(file) for _, file in files)
         raise StateError(
@@ -96,7 +96,7 @@ def changes_of(name: SegmentName, file: Path) -> Changed:
         openings = (_read_changes(frame) for frame in _frames(file, name.segment_id))
         return next((changes for changes in openings if changes is not None), {})
     except (ValueError, KeyError, TypeError) as error:
-        raise StateError(f"log {file}: cannot be read by this program: {error}") from None
+        raise StateError(f"log {file}: cannot be read by this version: {error}") from None
 
 
 def _frames(file: Path, segment_id: bytes) -> Iterator[Frame]:

@@ -8,7 +8,7 @@ A worker pulls the parameters from a server, and pushes its gradient:
         for step in server.steps():
             server.push(gradient(server.pull(), step), samples=32)
 
-In a job, you name a model and its data, and paramserver runs the loop:
+Or name a model and its data, and paramserver runs the loop:
 
     result = ps.train("mlp", (X, y), epochs=20)
     result.predict(X_new)

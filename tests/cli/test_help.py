@@ -20,8 +20,13 @@ def help_of(capsys: pytest.CaptureFixture[str], *command: str) -> str:
 
 def test_every_command_is_listed_once_and_those_of_a_newcomer_come_first(capsys: pytest.CaptureFixture[str]) -> None:
     listed = re.findall(r"^  ([a-z]+)  ", help_of(capsys), re.MULTILINE)
-    assert listed[:4] == ["demo", "serve", "work", "train"]
+    assert listed[:3] == ["demo", "serve", "launch"]
     assert sorted(listed) == COMMANDS
+
+
+def test_the_help_begins_with_the_parameter_server(capsys: pytest.CaptureFixture[str]) -> None:
+    _usage, first, *_ = help_of(capsys).split("\n\n")
+    assert re.match(r"\s*A parameter server.* pull .* push ", first)
 
 
 @pytest.mark.parametrize("command", COMMANDS)

@@ -327,7 +327,7 @@ def test_the_workers_of_a_server_get_the_name_of_a_class_in_a_file(tmp_path: Pat
             name_for_remote_workers(model, folder)
     with pytest.raises(ps.ModelError, match="not defined at the top level of a file"):
         name_for_remote_workers(Line, tmp_path)
-    with pytest.raises(ps.DataError, match=r"cannot read data.source from this program: save the data in a file"):
+    with pytest.raises(ps.DataError, match=r"cannot read data.source from this process: save the data in a file"):
         ps.train("linear_regression", (X, Y), server="127.0.0.1:1")
 
 

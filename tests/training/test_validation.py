@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.cli.output import print_result
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.models.loading.access import Access
 from paramserver.snapshots.table_files import whole_theta
@@ -250,3 +251,19 @@ def test_unseen_categories_are_scored_as_the_saved_model_predicts_them(tmp_path:
     logits = x[:1000] * result.theta["w"][0] + result.theta["b"] + result.theta["w"][1:] @ [graz, 1 - graz]
     log_loss = np.mean(np.logaddexp(0, logits) - y[:1000] * logits)
     assert result.best.scores["loss"] == pytest.approx(log_loss, abs=1e-4)
+
+
+@pytest.mark.parametrize("stop", [{}, {"early_stopping": 1000}], ids=["last", "best"])
+def test_lbfgs_calls_its_parameters_the_best_only_if_validation_chose_them(
+    stop: dict[str, Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    x = np.random.default_rng(0).normal(size=(40, 3))
+    y = x @ [1.0, 2.0, 3.0] > 0
+    # The validation labels are the opposite, so training makes their loss worse.
+    result = ps.train("logistic_regression", (x, y), validation=(x, ~y), workers=0, **stop)
+    assert result.optimizer == "lbfgs"
+    is_best = result.best.loss == min(each.loss for each in result.validations)
+    assert is_best == bool(stop)
+    print_result(result)
+    assert ("best validation" in capsys.readouterr().out) == is_best
+    assert ("best validation" in result._repr_html_()) == is_best

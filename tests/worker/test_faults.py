@@ -71,7 +71,7 @@ def test_a_data_function_that_calls_exit_is_a_failure(tmp_path: Path) -> None:
     (tmp_path / "ends.py").write_text("def load():\n    raise SystemExit(3)\n")
     job = JOB.model_copy(update={"data": JOB.data.model_copy(update={"source": "ends.py:load"})})
     [reason] = failures(job_json=job.to_json(), base=tmp_path)
-    assert reason == "the model or the data function ended the program: exit(3)"
+    assert reason == "the model or the data function ended the process: exit(3)"
 
 
 def test_a_model_that_calls_exit_when_a_late_worker_creates_it_is_a_failure(tmp_path: Path) -> None:
@@ -79,4 +79,4 @@ def test_a_model_that_calls_exit_when_a_late_worker_creates_it_is_a_failure(tmp_
     job = JOB.model_copy(update={"task": JOB.task.model_copy(update={"use": "ends.py:Model"})})
     layout = pb.TrainResponse(layout=pb.Layout(tensors=[pb.Tensor(name="w", shape=[1])]))
     [reason] = failures(layout, job_json=job.to_json(), base=tmp_path)
-    assert reason == "the model or the data function ended the program: exit(3)"
+    assert reason == "the model or the data function ended the process: exit(3)"

@@ -164,7 +164,7 @@ def all_examples(job: Job, name: str, model: Model, access: Access) -> Batch:
         DataError: if they are a table, or malformed.
     """
     if (examples := open_examples(job, name, model, access)) is None:
-        raise DataError(f"{name} is a table, but the training data are not: give both in the same form")
+        raise DataError(f"{name} is tabular data, but the training data is not: give both in the same form")
     return batch_of(examples, np.arange(len(examples)), job)
 
 

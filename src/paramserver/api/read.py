@@ -23,7 +23,7 @@ def read(
     rows: Mapping[str, ArrayLike] | None = None,
     timeout_s: float = 10.0,
 ) -> dict[str, Array]:
-    """Return the current parameters of a program or a job, during training or after it.
+    """Return the current parameters of a job, during training or after it.
 
     All values belong to one version of θ. To read repeatedly, or to get that version, use `Client.pull`.
 
@@ -41,9 +41,10 @@ def read(
         timeout_s: how long to wait for the server, and for the job's first θ.
 
     Returns:
-        With `rows`, an array of the shape `(*keys.shape, dim)` for each of these tables. Otherwise all tensors, and for
-        each table `t` the rows that it stores: `t.keys`, shape (n,), and `t.rows`, shape (n, dim). If the job has
-        `table_max_age` or `table_max_rows`, `t.versions`, shape (n,), says when each row was last updated. The
+        The tensors by name, with the shapes that `init` gave them and the dtypes that `Client.pull` describes, and
+        for each embedding table `t` the rows that it stores: `t.keys`, int64, shape (n,), and `t.rows`, shape (n, dim).
+        With `rows`, only an array of the shape `(*keys.shape, dim)` for each of these tables. If the job has
+        `table_max_age` or `table_max_rows`, `t.versions`, int64, shape (n,), says when each row was last updated. The
         optimizer's state is not included. Large tables are read-only views of a temporary file, so they need not fit
         in memory.
 

@@ -51,7 +51,7 @@ def train(
 
     In mode `sync`, the result is bit-identical for any number of workers, including 0. Notes about the data and
     warnings of the model are logged, and `result.data.notes` has them too. Ctrl-C stops the training, and `train`
-    returns the model so far. A second Ctrl-C interrupts the program, and with `server` the first one does.
+    returns the model so far. A second Ctrl-C raises `KeyboardInterrupt`, and with `server` the first one does.
 
     Example:
         >>> import numpy as np
@@ -64,13 +64,15 @@ def train(
 
     Args:
         model: an object or a class with the methods of `Model`, the name of a built-in model such as `"mlp"`,
-            `"file.py:Name"`, or a `Job`. Classes can be defined in a notebook or in the running script.
+            `"file.py:Name"`, or a `Job`. Classes can be defined in a notebook or in the running file.
             Or a PyTorch module with `loss=…`, which then gets the trained parameters: see
-            docs/pytorch.md#without-a-loop.
-        data: arrays `(X, y)`, a table such as a DataFrame together with `label`, or a name as in `data.source` of a
-            job, such as `"train.csv"`. Not needed if `model` is a `Job`. A list of pairs `(X, y)` gives each shard its
-            own rows, except with PyTorch and JAX.
-        labels: the labels, if `data` has only the features, or the name of their column.
+            docs/modules.md.
+        data: arrays `(X, y)`, a DataFrame together with `label`, or a name as in `data.source` of a job file, such as
+            `"train.csv"`. X has real numbers of any dtype, with shape (n, features) or (n, …), and may be a
+            scipy.sparse matrix. y has numbers, booleans or text, with shape (n,), or (n, k) for k numbers in each row.
+            Not needed if `model` is a `Job`. A list of pairs `(X, y)` gives each shard its own rows, except with
+            PyTorch and JAX.
+        labels: y, if `data` has only the features, or the name of the label's column.
         validation: data of the same kind, on which the model is scored during training. A number such as 0.2 holds out
             this share of the rows of `data`, if these are in memory. `seed` decides which rows.
         test: like `validation`, but scored at the end of training.

@@ -40,8 +40,9 @@ from paramserver.worker.command import work
 
 #: The commands in the order of --help, under their headings.
 GROUPS = {
-    "Start here": ("demo", "serve", "work", "train"),
-    "Scripts and clusters": ("launch", "check", "plan"),
+    "Start here": ("demo", "serve", "launch"),
+    "Train a job file": ("train", "work", "plan"),
+    "Debug a PyTorch script": ("check",),
     "Use a trained model": ("predict", "evaluate", "export"),
     "Watch a server": ("jobs", "status", "watch", "logs", "dashboard"),
     "Control a server": ("stop", "resume", "delete", "set", "prioritize", "checkpoint", "backup", "restore", "key"),
@@ -71,7 +72,9 @@ class _Commands(TyperGroup):
 
 app = new_app(
     cls=_Commands,
-    help="Train PyTorch, JAX, numpy and tabular models on several processes or machines. Start with `demo`.",
+    help="A parameter server: it holds a model's parameters, while workers on any number of machines pull them and "
+    "push gradients.\n\nA job is one training on a server. It comes from a program, which pulls and pushes with "
+    "ps.connect; from a job file, which names a model and its data; or from a script, which is your own PyTorch loop.",
     context_settings=HELP_SETTINGS,
     no_args_is_help=True,
 )

@@ -45,8 +45,11 @@ def print_result(result: Result) -> None:
     if result.data is not None and result.data.sites:
         print(printable(f"training rows: {result.data.describe_sites()}"))
     if result.best is not None:
-        scores = scores_text(result.best.scores)
-        print(f"parameters after epoch {result.best.epoch:.4g}, with the best validation score: {scores}")
+        if result.job.returns_best:
+            which = f"parameters after epoch {result.best.epoch:.4g}, with the best validation score"
+        else:
+            which = "validation score of the last parameters"
+        print(f"{which}: {scores_text(result.best.scores)}")
     print_metrics(result.metrics)
     if coefficients := _coefficients(result):
         print(coefficients)

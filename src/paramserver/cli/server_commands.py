@@ -140,7 +140,7 @@ def export(
 ) -> None:
     """Write a job's parameters, or a script's files, to disk.
 
-    The parameters are the latest ones or, with data.validation, those with the best validation score.
+    These are the parameters that `train` would return now: the latest ones, or those that validation has chosen.
     The parameters of a built-in linear model apply to the data as it is. If another model was trained on standardised
     data, the means and deviations are written to NAME.scaling.npz.
     """

@@ -117,14 +117,15 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         return {**settings, **(self.settings or {})}
 
     def fit(self, X: Any, y: Any, sample_weight: Any = None, eval_set: Any = None) -> Self:
-        """Train on a table or array X, shape (n, features), and labels y, shape (n,).
+        """Train on the rows of X.
 
         Args:
-            X: the features.
-            y: the labels.
-            sample_weight: the weight of each row.
+            X: an array of real numbers, a scipy.sparse matrix or a DataFrame, shape (n, features).
+            y: the labels, shape (n,): real numbers, or for a classifier also booleans or text.
+            sample_weight: the weight of each row, real numbers of shape (n,).
             eval_set: validation data `(X_val, y_val)`, or `(X_val, y_val, weights)`. The model is scored on it after
-                each epoch, and keeps the parameters with the lowest loss.
+                each epoch, and keeps the parameters with the lowest loss. With `lbfgs`, the default of linear models,
+                it keeps the last ones unless you set `early_stopping`.
         """
         self._weight_so_far = 0.0
         start = self._trained if self.warm_start else None
@@ -194,12 +195,15 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
 
     @property
     def coef_(self) -> NDArray[np.float64]:
-        """The weights of the features of a linear model, with the shape that they have in scikit-learn."""
+        """The weights of a linear model, float64.
+
+        The shape is (features,) for a regressor, (1, features) for two classes, and otherwise (classes, features).
+        """
         return self._linear()[0]
 
     @property
     def intercept_(self) -> Any:
-        """The intercept of a linear model, or one intercept for each class."""
+        """The intercept of a linear model, float64: a number for a regressor, otherwise one for each row of `coef_`."""
         return self._linear()[1]
 
     def _linear(self) -> tuple[NDArray[np.float64], Any]:
@@ -326,7 +330,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         settings: other keys of a job, such as `{"optimizer": "sgd", "mode": "async"}`.
 
     Attributes:
-        classes_: the labels, in the order of `predict_proba`.
+        classes_: the labels, shape (classes,), with the dtype of y, in the order of `predict_proba`.
         model_: the trained model, see `TrainedModel`, which can be saved without scikit-learn.
         loss_curve_: the training loss of each step.
         validation_scores_: a dict for each validation, with the epoch, the loss and other scores such as `accuracy`.
@@ -338,7 +342,10 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
     class_weight: Any = None
 
     def partial_fit(self, X: Any, y: Any, classes: Any = None, sample_weight: Any = None) -> Self:
-        """Train for one more epoch, on these rows. The first call fixes the classes, categories and scaling."""
+        """Train for one more epoch, on these rows. The first call fixes the classes, categories and scaling.
+
+        The arrays are as for `fit`. `classes` lists all labels, shape (classes,).
+        """
         start = self._trained
         if start is None and classes is None:
             raise ValueError("the first call of partial_fit needs classes, a list of all labels that can occur")
@@ -386,18 +393,18 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         return {"class_weight": dict(enumerate(compute_sample_weight(self.class_weight, classes).tolist()))}
 
     def predict(self, X: Any) -> NDArray[Any]:
-        """Return the class of each row."""
+        """Return the class of each row of X, shape (n,), with the dtype of `classes_`."""
         check_is_fitted(self)
         assert self._trained is not None
         return np.asarray(self.classes_[self._trained.predict(self._check_input(X, reset=False))])
 
     def predict_proba(self, X: Any) -> NDArray[Any]:
-        """Return the probability of each class for each row, shape (n, classes)."""
+        """Return the probability of each class for each row of X, float32 or float64, shape (n, classes)."""
         check_is_fitted(self)
         return self.model_.predict_proba(self._check_input(X, reset=False))
 
     def decision_function(self, X: Any) -> NDArray[np.float64]:
-        """Return the log-probabilities, shape (n, classes), or for two classes the log-odds of the second class,
+        """Return the log-probabilities, float64, shape (n, classes), or for two classes the log-odds of the second,
         shape (n,)."""
         probabilities = self.predict_proba(X)
         # Clip the probabilities to avoid log(0).
@@ -446,12 +453,15 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
         return x, labels[:, None] if np.asarray(y).ndim == 2 else labels, weights
 
     def partial_fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
-        """Train for one more epoch, on these rows. The first call fixes the categories and the scaling."""
+        """Train for one more epoch, on these rows. The first call fixes the categories and the scaling.
+
+        The arrays are as for `fit`.
+        """
         with without_method_note():
             return self._fit(self._partial_fit_rows(X, y, sample_weight), None, self._trained, 1)
 
     def predict(self, X: Any) -> NDArray[Any]:
-        """Return the value of each row: shape (n,), or (n, 1) if the labels were a column."""
+        """Return the value of each row of X, as floats of shape (n,), or (n, 1) if the labels were a column."""
         check_is_fitted(self)
         return self.model_.predict(self._check_input(X, reset=False))
 

@@ -63,10 +63,10 @@ def train(
         loss: a function (params, x, y) that returns the mean loss of a batch. If it has a fourth parameter, it also
             gets a random key, which is the same in every process that computes this step. If the mean is over
             tokens or weights, return `{"loss": mean, "denominator": count}`, so that shards are weighted correctly.
-        params: the initial parameters, a pytree of float arrays.
-        data: a pair of arrays (X, y). X and y can also be tuples or dicts of arrays. The loss function gets their rows
-            with unchanged types and shapes, except that strings in y become the class numbers 0, 1, 2, … in
-            alphabetical order.
+        params: the initial parameters, a pytree of float arrays of any shapes.
+        data: a pair of arrays (X, y), each of shape (n, …). X and y can also be tuples or dicts of such arrays. The
+            loss function gets their rows with unchanged dtypes and shapes, except that strings in y become the class
+            numbers 0, 1, 2, … in alphabetical order.
         validation: data of the same kind, on which the parameters are scored during training. Or the share of the rows
             of `data` to hold out for this, such as 0.2.
         test: like `validation`, but scored at the end of training.

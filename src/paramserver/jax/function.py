@@ -34,7 +34,7 @@ class JaxFunction(FrameworkModel):
     Args:
         loss: a function (params, x, y), or (params, x, y, key) with a random key, that returns the mean loss,
             or a dict with "loss" and "denominator".
-        params: a tree of arrays.
+        params: a pytree of float arrays of any shapes. The loss function gets a tree with the same shapes.
     """
 
     def __init__(self, loss: Callable[..., Any], params: Any) -> None:

@@ -68,8 +68,8 @@ class SimulatedWorker:
         latency: seconds that a message takes to or from the server.
         bandwidth: bytes per second between the worker and the server.
         away: times at which the worker dies and returns, such as `[(10, 60)]`; the last one may be `math.inf`.
-        alter: changes each gradient before it is sent, to try attacks: a function of the flat gradient, the shard and
-            the step.
+        alter: changes each gradient before it is sent, to try attacks: a function of the gradient, the shard and the
+            step. It gets and returns a flat vector of shape (size,), in the job's dtype.
     """
 
     seconds: Duration = 1.0
@@ -114,7 +114,7 @@ class Moment:
 
     @property
     def theta(self) -> dict[str, Array]:
-        """A copy of the parameters by name. Read it only during the call of `until`."""
+        """A copy of the parameters, with the shapes of `init` and the job's dtype. Read it only while `until` runs."""
         return self._pull()
 
     def scores(self) -> dict[str, float]:

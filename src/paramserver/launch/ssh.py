@@ -131,7 +131,7 @@ def start_hosts(
         RequestError: if a host cannot be used.
     """
     if {*names} != {THIS_MACHINE} and shutil.which("ssh") is None:
-        raise RequestError("--hosts needs the program ssh, which is not on the PATH: install OpenSSH")
+        raise RequestError("--hosts needs ssh, which is not on the PATH: install OpenSSH")
     hosts: list[SshProcess] = []
     supervisor = Supervisor(logs / "supervisor.log", restarts)
     setup: dict[str, object] = {

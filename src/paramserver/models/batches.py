@@ -44,21 +44,22 @@ class Batch:
         y: the labels as in the data, or class numbers if the label is text, in the job's dtype. Shape (n,), or (n, k)
             if each example has k labels.
         classes: number of different labels in all training data; 0 if they are not classes, see `DatasetStats.classes`.
-        numbers: the class number of each example, −1 for a label that training never saw. Without classes, the exact
-            integer labels if `y` has rounded them. None if `y` has the same numbers. Models should use `labels`.
+        numbers: the class number of each example, int64, with the shape of `y`; −1 for a label that training never
+            saw. Without classes, the exact integer labels if `y` has rounded them. None if `y` has the same numbers.
+            Models should use `labels`.
         kind: what the type of the labels implies: "classes", "values", or "unknown" if the user must decide.
         row_weights: see `weights`.
         place: seed of the job, shard and step; for a single example of a private job, also its row.
         total: number of rows of all training data, or the sum of their weights; 0 if the batch is all the data.
         label_scaling: mean and deviation of all training labels, if the job has `data.standardize_label`. `y` is then
             float64 and still has the labels as in the data, see `standardized`.
-        examples: data that only the model can read; None for tables. If set, `x` holds the indices of the examples,
-            int64, shape (n,), and `y` has no meaning.
+        examples: data that only the model can read; None for tabular data. If set, `x` holds the indices of the
+            examples, int64, shape (n,), and `y` has no meaning.
         hashed: set only for a PyTorch module with `data.hash`. `x` is then dense and float64, which holds keys exactly.
         epoch: for a model's `learn`, the number of complete passes over the data before this batch.
         shards: for a model's `learn`, the number by which its changes are divided, in every mode. This is the number of
             shards if they are equally large.
-        columns: for a model's `init`, the number of feature columns of a table with `data.hash`; 1 for other data.
+        columns: for a model's `init`, the number of feature columns if the job has `data.hash`, and otherwise 1.
     """
 
     x: Any
@@ -91,7 +92,7 @@ class Batch:
 
     @property
     def flat(self) -> Any:
-        """Return the features with shape (n, features), even if the examples are images."""
+        """Return `x` with shape (n, features), even if the examples are images."""
         return self.x if self.x.ndim == 2 else self.x.reshape(self.x.shape[0], -1)
 
     @property

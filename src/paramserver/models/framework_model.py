@@ -135,7 +135,7 @@ def check_table_batch(batch: Batch) -> None:
     """
     if not isinstance(batch.x, np.ndarray):
         raise ModelError(
-            "the features are sparse, but PyTorch and JAX models get dense ones: use a table instead of a sparse "
+            "the features are sparse, but PyTorch and JAX models get dense ones: use a DataFrame instead of a sparse "
             "matrix, and name columns with many categories in `hash`"
         )
     if batch.row_weights is not None:

@@ -36,26 +36,30 @@ class Layer(NamedTuple):
 class Model(Protocol):
     """A model that you write: its initial parameters, and its loss and gradient.
 
-    A model may have more methods:
+    `params` has arrays by name, with the shapes that `init` returned and the job's dtype, float32 or float64. A batch
+    has n examples. A model may have more methods:
 
     - `loss(params, batch)` returns the mean loss in plain numpy. If a model has no `loss_and_grad`, autograd
       computes the gradient of this loss.
     - `predict(params, batch)` returns class numbers (integers) or values (floats), with the shape of `batch.y`.
-    - `predict_proba(params, batch)` returns the probability of each class, shape (n, classes).
+    - `predict_proba(params, batch)` returns the probability of each class, floats of shape (n, classes).
     - `metrics(params, batch)` returns scores by name, and should respect `batch.weights`. Without this method, the
       predictions are scored.
-    - `score_values(predicted, batch)` scores the predicted values. Its scores replace rmse and r2.
+    - `score_values(predicted, batch)` scores the floats that `predict` has returned. Its scores replace rmse and r2.
     - `without_penalties()` returns the model whose loss is reported on validation and test data.
     - `classifies(batch)` returns whether the labels are classes.
-    - `curvature(params, batch)` returns the second derivative of the loss for each parameter, in gradient form. With
-      `optimizer.curvature = true`, the optimizer `lbfgs` then takes fewer steps.
-    - `learn(params, places, batch, learning_rate)` takes the local steps of a model with embedding tables, and returns
-      the mean loss. Only for `train.local_update = "difference"`.
+    - `curvature(params, batch)` returns the second derivative of the loss for each parameter, with the names, shapes
+      and dtype of `params`. With `optimizer.curvature = true`, the optimizer `lbfgs` then takes fewer steps.
+    - `learn(params, places, batch, learning_rate)` takes the local steps of a model with embedding tables: it changes
+      `params` in place, and returns the mean loss. Each table has the shape (distinct keys, dim) there, and `places`
+      has the row of each key, int32, with the shape of the keys. Only for `train.local_update = "difference"`.
     - `dense_layers(params, batch)` returns a `Layer` for each layer, or None unless they make up the whole gradient. A
       private job then clips the examples without computing their gradients one by one. ε holds only if each row of a
       layer depends on its own example alone.
     - `averaged` names the parameters that `optimizer.groups` must average, see `TensorGroup`.
-    - `tables()` and `keys(batch)` declare embedding tables and the rows that a batch needs. See docs/extending.md.
+    - `tables()` returns a `Table` for each embedding table, and `keys(batch)` the keys that a batch needs in each:
+      int64, of any shape. In `params` and in the gradient, a table has the shape `(*keys.shape, dim)`. See
+      docs/extending.md#embedding-tables.
 
     A step must not change the state of the model: two workers must compute the same gradient from the same parameters
     and batch. A worker calls one method at a time, but not always from the same thread.
@@ -85,7 +89,7 @@ class Model(Protocol):
             batch: the first batch, which shows the number of features and classes, and the dtype.
 
         Returns:
-            Arrays of real numbers by name. They are converted to the job's dtype.
+            Arrays of real numbers by name, of any shapes. They are converted to the job's dtype.
         """
 
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:

@@ -81,9 +81,10 @@ def connect(
         name: identifies one run. A job that was interrupted continues; one that has ended is an error.
         rank: from 0 to `workers` − 1, if each worker has its own data. None if workers are interchangeable.
         workers: the number of ranks. With `rank=None`, the maximum number that compute at the same time.
-        init: the first θ, as arrays by name, all float32 or all float64, or PyTorch's `named_parameters()`. In mode
-            sync, the values of rank 0 count; otherwise, the first to arrive. `t.keys` and `t.rows` are the first rows
-            of a table `t`. With `t.versions` from `read`, the rows keep their ages. The optimizer always starts afresh.
+        init: the first θ, as arrays of any shapes by name, all float32 or all float64, or PyTorch's
+            `named_parameters()`. In mode sync, the values of rank 0 count; otherwise, the first to arrive. `t.keys`,
+            int64 of shape (n,), and `t.rows`, shape (n, dim), are the first rows of a table `t`. With `t.versions` from
+            `read`, the rows keep their ages. The optimizer always starts afresh.
         tables: embedding tables by name, whose rows are pulled and pushed by key.
         steps: the number of steps of each rank. Without it and `updates`, the job runs until it is stopped. A higher
             number extends a job.
@@ -94,7 +95,7 @@ def connect(
         repeat: whether the loop can take a step again. If False, it raises `RolledBack` when a crash of a server has
             undone steps, and `push` waits for the server's answer, so that a clean restart repeats none. Needs a rank.
         timeout_s: how long to wait for a server that does not answer, or for somebody else to create the job.
-        **settings: keys of a job, such as `learning_rate`, `optimizer` and `mode`; see docs/pull-push.md#settings.
+        **settings: keys of a job, such as `learning_rate`, `optimizer` and `mode`; see docs/programs.md#settings.
 
     Raises:
         RequestError: if an argument is invalid or differs from the job's, the rank is taken, or the job has ended.

@@ -151,7 +151,8 @@ class Connection:
             rows: integer keys of any shape, by the name of their table. A step may pull rows any number of times.
 
         Returns:
-            The tensors of `init` by name. With `rows`, only an array of the shape `(*keys.shape, dim)` for each table.
+            The tensors by name, with the shapes and the dtype of `init`. With `rows`, only an array of the shape
+            `(*keys.shape, dim)` for each table, in θ's dtype.
 
         Raises:
             JobFailed: if the job fails, or the server has lost it.

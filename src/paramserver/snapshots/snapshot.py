@@ -218,9 +218,9 @@ def parse(content: Content) -> Snapshot:
     except ValidationError as error:
         # Report only the count if there are many errors: formatting thousands takes far more memory than the file.
         faults = error if error.error_count() <= 10 else f"{error.error_count():,} values are wrong"
-        raise StateError(f"a snapshot that this program cannot read: {faults}") from None
+        raise StateError(f"a snapshot that this version cannot read: {faults}") from None
     except _PARSE_ERRORS as error:
-        raise StateError(f"a snapshot that this program cannot read: {error}") from error
+        raise StateError(f"a snapshot that this version cannot read: {error}") from error
     return snapshot
 
 

@@ -275,9 +275,7 @@ def check_has_rows(name: str, x: Features) -> None:
 
 def _check_array(name: str, role: str, array: Features, shape: str, has_shape: bool) -> None:
     if array.dtype.kind not in "biuf":
-        raise DataError(
-            f"{name}: {role}: {array.dtype} found; real numbers are expected, or a table such as a DataFrame"
-        )
+        raise DataError(f"{name}: {role}: {array.dtype} found; real numbers are expected, or a DataFrame")
     if not has_shape:
         hint = "; in numpy, x.reshape(-1, 1) makes a single feature" if role == "x" else ""
         raise DataError(f"{name}: {role}: shape {array.shape} found; {shape} is expected{hint}")

@@ -82,7 +82,10 @@ class Client(ControlClient):
         best: bool = False,
         file: str | Path | None = None,
     ) -> tuple[dict[str, Array], int]:
-        """Return the parameters of a job or a program by name, and their version. You can call this during training.
+        """Return the parameters of a job by name, and their version. You can call this during training.
+
+        The tensors have the shapes that `init` gave them, and the job's dtype. Only the weights of a built-in linear
+        model can be float64 in a float32 job.
 
         `rows` maps table names to integer keys of any shape. The server then sends only those rows, and the result
         has one array of shape `(*keys.shape, dim)` for each table.
@@ -133,7 +136,7 @@ class Client(ControlClient):
     def result(self, job: str = "", *, file: str | Path | None = None) -> tuple[Status, dict[str, Array], int]:
         """Return the status of a job, the parameters that `train` would return for it now, and their version.
 
-        For `file`, see `pull`.
+        For the shapes and dtypes, and for `file`, see `pull`.
 
         Raises:
             RequestError: if the current job is somebody else's, and you have not named it.
@@ -148,7 +151,7 @@ class Client(ControlClient):
     def evaluate(self, job: str = "", *, base: str | Path | None = None) -> dict[str, float]:
         """Return the metrics of the parameters on the job's test data. Their names start with `test_`.
 
-        The parameters are those with the best validation score, or the current ones if there was no validation yet.
+        These are the parameters that `result` returns.
 
         Args:
             base: directory that relative paths in the job start from; by default the working directory. If this client

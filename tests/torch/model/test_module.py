@@ -225,7 +225,7 @@ def test_advice_and_settings_for_tables_do_not_apply_to_datasets_and_ids() -> No
     settings: dict[str, Any]
     for settings in ({"standardize": True}, {"ignore": ["1"]}, {"missing": "mean"}):
         with pytest.raises(
-            ps.RequestError, match=f"{min(settings)} is for tables, but this model gets its data unchanged"
+            ps.RequestError, match=f"{min(settings)} is for tabular data, but this model gets its data unchanged"
         ):
             ps.train(network(), Rows(), loss=LOSS, workers=0, **settings)
 
@@ -234,7 +234,7 @@ def test_advice_and_settings_for_tables_do_not_apply_to_datasets_and_ids() -> No
     result = ps.train(words, (ids, ids[:, 0] % 2), loss=LOSS, workers=0, steps=1)
     assert result.data is not None
     assert result.data.notes == ()
-    with pytest.raises(ps.RequestError, match="standardize is for tables"):
+    with pytest.raises(ps.RequestError, match="standardize is for tabular data"):
         ps.train(words, (ids, ids[:, 0] % 2), loss=LOSS, workers=0, standardize=True)
 
 

@@ -248,4 +248,4 @@ def _cpu_contention_warning(baseline: Trial) -> str:
     if baseline.running >= MIN_CPU_SHARE:
         return ""
     others = 100 * (1 - baseline.running)
-    return f"one process had to wait for a core {others:.0f} % of the time: repeat this when no other program is busy"
+    return f"one process had to wait for a core {others:.0f} % of the time: repeat this when the machine is idle"

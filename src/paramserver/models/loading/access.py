@@ -89,7 +89,7 @@ class Access:
             has_home = False
         if has_home or base == base.parent:
             log.warning(
-                "everyone who has the key can read tables and run Python files in %s and all folders below it: start "
+                "everyone who has the key can read data and run Python files in %s and all folders below it: start "
                 "the worker with a base directory that has only what jobs need",
                 base,
             )

@@ -42,11 +42,11 @@ def check_modules(sources: Mapping[str, CodeFile], error: type[RequestError]) ->
         other = _file_in_use(name) or file
         if other != file:
             raise error(
-                f"{file} cannot be imported, because this program already uses {other} as {name!r}: rename one of "
+                f"{file} cannot be imported, because this process already uses {other} as {name!r}: rename one of "
                 f"them, or {_RESTART_ADVICE} and use only one"
             )
         if module is not None and _is_edited(module, source):
-            raise error(f"{file} was edited after this program had imported it: {_RESTART_ADVICE}")
+            raise error(f"{file} was edited after this process had imported it: {_RESTART_ADVICE}")
     for name, source in wanted.items():
         _claim(name, source.file)
 
@@ -128,7 +128,7 @@ def _is_edited(module: ModuleType, source: CodeFile) -> bool:
                 if spec.cached and Path(spec.cached).stat().st_mtime < changed:
                     return True
             log.warning(
-                "%s was edited while this program ran; if that was after its import, %s", spec.origin, _RESTART_ADVICE
+                "%s was edited while this process ran; if that was after its import, %s", spec.origin, _RESTART_ADVICE
             )
         setattr(spec, DIGEST_ATTRIBUTE, source.digest)
     return bool(getattr(spec, DIGEST_ATTRIBUTE) != source.digest)

@@ -163,7 +163,7 @@ def load_written(name: str, path: Path, error: type[RequestError]) -> Any:
         except (Exception, SystemExit) as cause:
             if refused:
                 raise error(f"{name!r}: one of its modules calls {refused[0]}: {_MAIN_GUARD_ADVICE}") from None
-            reason = describe_error(cause) if isinstance(cause, Exception) else "one of its modules ends the program"
+            reason = describe_error(cause) if isinstance(cause, Exception) else "one of its modules ends the process"
             raise error(f"{name!r} cannot be loaded: {reason}") from cause
 
 
@@ -199,7 +199,7 @@ def _execute(name: str, origin: str, spec: ModuleSpec, attribute: str, error: ty
             if isinstance(cause, _StrayCall):
                 raise error(f"{name!r}: {cause}") from None
             if is_stopped:
-                action = f"calls {refused[0]}" if refused else "ends the program"
+                action = f"calls {refused[0]}" if refused else "ends the process"
                 raise error(
                     f"{name!r}: {origin} {action} before it defines {attribute!r}: {_MAIN_GUARD_ADVICE}"
                 ) from None

@@ -181,7 +181,7 @@ class ColumnConverter:
         way_out = "" if is_hashed else f". If it is not a feature, leave it out: ignore = [{self.name!r}]"
         return DataError(
             f"{self._origin}: column {self.name!r} holds {type_}, but a cell must be one number, date or text: {way}, "
-            f"see docs/tables.md#lists-vectors-and-uuids{way_out}"
+            f"see docs/data.md#lists-vectors-and-uuids{way_out}"
         )
 
     def _bad_cell_error(self, strings: Any, place: Callable[[int], str]) -> DataError:

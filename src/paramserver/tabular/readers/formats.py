@@ -194,13 +194,13 @@ def _check_listing(name: str, listing: Listing, kind: str) -> list[str]:
         suffixes = {Path(file.parts[0]).suffix for file in listing.files}
         pattern = f"{glob.escape(name)}/*{suffixes.pop() if len(suffixes) == 1 else ''}"
         raise DataError(
-            f"{name}: the files of this folder are not numbered parts of one table: {unlike}. Name one file, or read "
-            f"them all with a pattern such as {pattern}"
+            f"{name}: the files of this folder are not numbered parts of one data set: {unlike}. Name one file, or "
+            f"read them all with a pattern such as {pattern}"
         )
     notes = []
     if unlike:
         notes.append(
-            f"{Path(name).name}: all files of this folder are read as one table, although they are not numbered parts: "
+            f"{Path(name).name}: all files of this folder are read together, although they are not numbered parts: "
             f"{unlike}. If some do not belong to it, name a file or a pattern instead"
         )
     notes += empty_notes(name, [f"{folder.as_posix()}/" for folder in listing.empty_folders])
@@ -231,7 +231,7 @@ def _format_of(name: str, files: list[DataFile]) -> str:
     if len(files) > 1 and (len(kinds) > 1 or kinds[0] not in TABLES):
         formats = " and ".join(f"{kind} ({examples[kind].relative_path})" for kind in kinds)
         raise DataError(
-            f"{name}: the files of one table must all be csv, all Parquet or Feather, or all svmlight; found "
+            f"{name}: the files of one data set must all be csv, all Parquet or Feather, or all svmlight; found "
             f"{formats}. Use a pattern that matches only the files of the table"
         )
     return kinds[0]

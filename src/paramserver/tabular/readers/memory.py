@@ -97,7 +97,7 @@ def _from_array(origin: str, x: Any, choice: ColumnChoice) -> Source:
     check_has_rows(origin, x)
     if not x.shape or (choice.has_label and (is_sparse or x.ndim != 2)):
         description = f"{kind} of shape {x.shape}" if x.shape else kind
-        raise DataError(f"{origin}: {description} found; a pair (features, labels) or a table with columns is expected")
+        raise DataError(f"{origin}: {description} found; a pair (features, labels) or a DataFrame is expected")
     needs_table = choice.hash or choice.categories or (choice.known is not None and choice.known.kinds)
     if x.ndim == 2 and not is_sparse and (needs_table or x.dtype.kind == "O"):
         return _from_columns(origin, (), [*x.T], choice)
@@ -177,7 +177,7 @@ def arrow_array(origin: str, values: Any) -> Any:
         if isinstance(values, Iterable) and any(isinstance(value, list | dict | set) for value in values):
             raise DataError(
                 f"{origin}: holds lists, but a cell must be one number, date or text: give each element a column of "
-                "its own, see docs/tables.md#lists-vectors-and-uuids"
+                "its own, see docs/data.md#lists-vectors-and-uuids"
             ) from None
         # Whole numbers beyond int64, such as hashes, keep all their digits as text.
         if not isinstance(error, OverflowError) and as_array(origin, values).dtype.kind not in "OUST":

@@ -211,7 +211,7 @@ def batch_without_labels(x: Features, source: Source, encoding: Encoding, job: J
     dtype = np.dtype(job.train.dtype)
     if encoding.is_hashed:
         if not source.is_hashed:
-            raise DataError(f"{name}: a table with the columns {', '.join(stats.columns)} is expected, as in training")
+            raise DataError(f"{name}: data with the columns {', '.join(stats.columns)} is expected, as in training")
     elif not isinstance(x, np.ndarray):
         x = with_features(x, count)
     elif x.shape[1] != count:

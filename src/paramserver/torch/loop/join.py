@@ -80,7 +80,7 @@ def join(
             machines. The parameters keep their type. The gradients of bfloat16 parameters always travel like this.
         local_steps: for a slow network, the steps between two exchanges, such as 25; or `LocalSteps` with further
             settings. Each shard then trains by itself, and only the change of the model is sent, in 4 bits. The bits
-            of the result then depend on which process has computed what. See docs/pytorch.md#local-steps.
+            of the result then depend on which process has computed what. See docs/scripts.md#local-steps.
         server: for a program that no worker has started, such as a notebook: the address of a server. The loop is
             then a job of its own, in which only the programs take part that make the same call.
         name: identifies the run, instead of the script's files and arguments. An edited script then continues.

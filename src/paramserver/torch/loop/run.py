@@ -145,7 +145,8 @@ class Run:
 
         Args:
             variables: one of the objects of `join`.
-            values: numbers, tensors or arrays. Lists are joined, in the order of the rows.
+            values: numbers, or tensors or arrays with the same shape in every part. Lists are joined, in the order
+                of the rows.
 
         Raises:
             RequestError: if the variables were not passed to `join`, or lack one of the names.
@@ -171,7 +172,7 @@ class Run:
         All processes must make the call. If the main process dies before it, another one decides.
 
         Args:
-            value: tensors, arrays, numbers or text, in any lists and dicts.
+            value: tensors, arrays, numbers or text, in any lists and dicts. Their shapes and dtypes do not change.
 
         Raises:
             RequestError: inside the loop over a step's parts, or if only some processes make the call.

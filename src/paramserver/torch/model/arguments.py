@@ -22,12 +22,13 @@ from paramserver.wire.errors import ModelError, RequestError
 class Model(TorchModule):
     """A module and its loss, for job files and for workers on other machines.
 
-    In a job file, `task.use` names a function that returns a `Model`; see docs/pytorch.md#without-a-loop.
+    In a job file, `task.use` names a function that returns a `Model`; see docs/modules.md.
 
     Args:
         build: a class or a function that returns the module. It is called with a fixed seed, so the random initial
             parameters are the same in every process. For different ones, call `torch.manual_seed` in the function.
-        loss: a function of the output and the target; None if the module returns its own loss.
+        loss: a function of the output and the target, both of shape (n, …), that returns their mean loss as a scalar
+            tensor; None if the module returns its own loss.
         device: such as "cuda:1"; by default a GPU if there is one.
         amp: whether to compute in bfloat16 where PyTorch considers it safe, as `torch.autocast` does.
 

@@ -258,7 +258,7 @@ def _from_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
 def _from_arrays(data: Any, has_targets: bool, names: Sequence[str]) -> TorchExamples:
     if has_targets and (not isinstance(data, tuple | list) or len(data) != 2):
         raise DataError(
-            f"the data are of type {type(data).__name__}; a pair (X, y), a Dataset, a DataLoader, or a table with "
+            f"the data are of type {type(data).__name__}; a pair (X, y), a Dataset, a DataLoader, or tabular data with "
             "label= is expected"
         )
     if has_targets and data[1] is None:

@@ -62,7 +62,7 @@ class Forward:
         arguments = [each for each in (inputs.keys, inputs.numbers) if each is not None]
         if len(arguments) > self._max_positional:
             raise ModelError(
-                f"the table has columns that are not in `hash` ({inputs.number_names:.200}), so the module is called "
+                f"the data has columns that are not in `hash` ({inputs.number_names:.200}), so the module is called "
                 "as forward(keys, numbers): add this parameter, or leave the columns out with `ignore`"
             )
         try:
@@ -129,6 +129,6 @@ def _warn_of_rounded_ids(tensor: torch.Tensor, moved: torch.Tensor) -> None:
         warnings.warn(
             f"column {column} of the examples has integers that are too large for "
             f"{str(moved.dtype).removeprefix('torch.')}. If they are ids, distinct ones may be merged: give them as a "
-            "separate int64 tensor, or give a table and name the column in `hash`",
+            "separate int64 tensor, or give a DataFrame and name the column in `hash`",
             stacklevel=1,
         )

@@ -221,7 +221,7 @@ def _from_server(server: Server, name: str, permission: Permission, adapt: Adapt
             )
         if view.is_script:
             raise RequestError(
-                f"the server at {client.address} has no model, because it runs a training loop: run the same script, "
+                f"the server at {client.address} has no model, because its job is a script: run the same script, "
                 "which gets the current state when it joins"
             )
         status, theta, _ = client.result(name)

@@ -50,8 +50,10 @@ class Result:
         cause: a machine-readable cause: `steps`, `converged`, `stalled` (the optimizer found no lower loss),
             `target`, `validation` (early stopping), `time`, `request` (a client stopped it) or `interrupt` (Ctrl-C).
         reason: why the job ended, in one sentence.
-        theta: the parameters by name. If the job has validation data, those with the best validation score. For a
-            PyTorch module, this is its whole `state_dict`. A built-in linear model's weights apply to unscaled data.
+        theta: the parameters by name, with the shapes of the model's `init`, in the job's dtype. If the job has
+            validation data, those with the best validation score; `lbfgs` is an exception, see
+            docs/job-file.md#validation. For a PyTorch module, this is its whole `state_dict`. A built-in linear
+            model's weights apply to unscaled data, and can be float64. For embedding tables, see `Client.pull`.
         history: one named tuple for each step, with the fields `step`, `version`, `seconds`, `loss`, `samples` and
             `epoch`. Outside `sync`, these losses come from recent pushes, and can be far below the loss of `theta`.
         final_loss: the loss of `theta` on the training data, without penalties. It is computed if a job is done and
@@ -141,7 +143,7 @@ class Result:
 
     @property
     def classes(self) -> NDArray[Any]:
-        """The labels of the classes, in the order of `predict_proba`; empty if predictions are not classes."""
+        """The labels of the classes, shape (classes,); see `TrainedModel.classes`."""
         return self._require_model().classes
 
     def evaluate(self, data: Any) -> dict[str, float]:
@@ -149,11 +151,11 @@ class Result:
         return self._require_model().evaluate(data)
 
     def predict(self, x: Any) -> NDArray[Any]:
-        """Return the predicted label of each row of new data; see `TrainedModel.predict`."""
+        """Return the predicted label of each row of new data, usually of shape (n,); see `TrainedModel.predict`."""
         return self._require_model().predict(x)
 
     def predict_proba(self, x: Any) -> NDArray[Any]:
-        """Return the probability of each class for each row, in the order of `model.classes`."""
+        """Return each row's probability of each class, shape (n, classes); see `TrainedModel.predict_proba`."""
         return self._require_model().predict_proba(x)
 
     def write_predictions(
@@ -163,7 +165,7 @@ class Result:
         return self._require_model().write_predictions(data, out, copy=copy, probabilities=probabilities)
 
     def recommend(self, user: Any, n: int = 10, exclude: Collection[Any] = ()) -> NDArray[Any]:
-        """Return the best items for a user; see `TrainedModel.recommend`."""
+        """Return the best items for a user, shape (n,); see `TrainedModel.recommend`."""
         return self._require_model().recommend(user, n, exclude)
 
     def save(self, folder: str | Path) -> None:
@@ -299,7 +301,8 @@ def _html(result: Result) -> str:
     if result.privacy is not None:
         rows["privacy"] = ". ".join(describe_guarantee(result.privacy))
     if result.best is not None:
-        rows["best validation"] = f"{scores_text(result.best.scores)}, after epoch {result.best.epoch:.4g}"
+        name = "best validation" if result.job.returns_best else "last validation"
+        rows[name] = f"{scores_text(result.best.scores)}, after epoch {result.best.epoch:.4g}"
     rows |= {name: f"{value:.6g}" for name, value in result.metrics.items()}
     busy = {name: f", busy {share:.0%} of the time" for name, share in busy_shares(result.timeline).items()}
     rows["computed by"] = (

@@ -91,8 +91,9 @@ _KEY_SEARCH_BYTES = 1 << 26
 class TrainedModel:
     """A model with its parameters, and with the columns, classes and scaling of its training data.
 
-    New data can be an array, a scipy matrix, a pandas, polars or pyarrow table, or the name of a file. If the new data
-    and the training data both have column names, columns are matched by name, and additional columns are ignored.
+    New data can be an array of real numbers with shape (n, features), or (n, …) as in training. It can also be a scipy
+    matrix, a DataFrame of pandas or polars, a pyarrow `Table`, or the name of a file. If the new data and the training
+    data both have column names, columns are matched by name, and additional columns are ignored.
 
     A large model reads its parameters from its file as it needs them. If that file is overwritten, using the model
     raises `ModelError`; see docs/large-data.md#replacing-a-model-that-is-in-use.
@@ -150,7 +151,10 @@ class TrainedModel:
 
     @property
     def classes(self) -> NDArray[Any]:
-        """The labels of the classes, in the order of `predict_proba`; empty if predictions are not classes."""
+        """The labels of the classes, in the order of `predict_proba`; empty if predictions are not classes.
+
+        They are int64, booleans or text, shape (classes,).
+        """
         stats = self._encoding.stats
         if not predicts_classes(self.job, stats):
             return np.array([])
@@ -166,7 +170,8 @@ class TrainedModel:
     def predict(self, x: Any) -> NDArray[Any]:
         """Return the predicted label of each row: a class as it was in the training data, or a value.
 
-        The result has the shape of the training labels: (n,), or (n, 1) if they were a column.
+        The result has the shape of the training labels: (n,), (n, 1) if they were a column, or (n, k) for k values in
+        each row. Classes have the dtype of `classes`, and values are float32 or float64, depending on the model.
 
         Raises:
             DataError: if the data do not fit the model.
@@ -194,7 +199,9 @@ class TrainedModel:
         return classes[predicted.astype(np.int64)]
 
     def predict_proba(self, x: Any) -> NDArray[Any]:
-        """Return the probability of each class for each row, shape (n, classes).
+        """Return the probability of each class for each row, shape (n, classes), in the order of `classes`.
+
+        Built-in models return the job's dtype, float32 or float64.
 
         Raises:
             DataError: if the data do not fit the model.
@@ -251,6 +258,9 @@ class TrainedModel:
             n: the number of items.
             exclude: items to leave out, such as those that the user knows.
 
+        Returns:
+            The items, shape (n,), or fewer if no more are left: int64 if they are whole numbers, and otherwise text.
+
         Raises:
             ModelError: if the model is not a matrix factorization, or it has too many items to list.
             DataError: if the user does not occur in the training data.
@@ -287,9 +297,9 @@ class TrainedModel:
     def coefficients(self) -> Any:
         """A linear model's weights, keyed by feature name, with the `intercept` last.
 
-        The weights apply to the original, unscaled features. If the model has one output, the result is a pandas
-        Series, named after the label or the second of two classes. Otherwise, it is a DataFrame with a column for
-        each class. Without pandas, it is a dict, or a dict for each class.
+        The weights are float64, and apply to the original, unscaled features. If the model has one output, the result
+        is a pandas Series of length features + 1, named after the label or the second of two classes. Otherwise, it
+        is a DataFrame with such a column for each class. Without pandas, it is a dict, or a dict for each class.
 
         Raises:
             ModelError: if the model is not linear.
@@ -314,7 +324,7 @@ class TrainedModel:
     def linear(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         """Return the weights of a linear model, shape (features, outputs), and its intercepts, shape (outputs,).
 
-        Both apply to the original, unscaled features.
+        Both are float64, and apply to the original, unscaled features.
 
         Raises:
             ModelError: if the model is not linear.
@@ -328,8 +338,10 @@ class TrainedModel:
         return w.reshape(len(w), -1), b
 
     def evaluate(self, data: Any) -> dict[str, float]:
-        """Return the scores on data with labels: a pair (x, y), a triple (x, y, weights of the rows), a table with a
-        column of labels, or the name of a file.
+        """Return the scores on data with labels: a pair (x, y), a DataFrame with the label, or the name of a file.
+
+        x is as for `predict`, and y has the shape that `predict` returns. A triple (x, y, weights) gives each row a
+        weight, shape (n,).
 
         Raises:
             DataError: if the data do not fit the model.
@@ -440,7 +452,7 @@ class TrainedModel:
         is_row = isinstance(data, dict) and not any(map(np.ndim, data.values()))
         if is_row or (not has_label and getattr(data, "ndim", 2) == 1):
             raise DataError(
-                f"the data is a single row ({type(data).__name__}); a table is expected, such as df.iloc[[0]] or x[:1]"
+                f"the data is a single row ({type(data).__name__}); two dimensions are expected: df.iloc[[0]] or x[:1]"
             )
         known: dict[str, Any] = known_columns(self.job, self._encoding.stats) | {"has_label": has_label}
         if not has_label:

@@ -114,7 +114,7 @@ class TrainingAttempt:
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if isinstance(error, KeyboardInterrupt | SystemExit):
-            by = "the user" if type(error) is KeyboardInterrupt else str(error) or "the program"
+            by = "the user" if type(error) is KeyboardInterrupt else str(error) or "the calling code"
             self._record_early_end("interrupted", f"interrupted by {by}")
             if self._directory and self._is_submitted:
                 error.add_note(f"to continue the run in {self._directory.path}, {CONTINUE_ADVICE}")

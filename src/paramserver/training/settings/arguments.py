@@ -117,8 +117,8 @@ class Arguments:
         source = self._objects.get(("data", "source"), ())
         if not isinstance(source, tuple | Examples) and not self._section("data").get("label"):
             raise JobError(
-                "the data are one table: name the column that the model learns to predict, as in label='price', or "
-                "give (X, y), or a list with one (X, y) for each shard"
+                "the data has no separate labels: name the column that the model learns to predict, as in "
+                "label='price', or give (X, y), or a list with one (X, y) for each shard"
             )
         check_separate(self._sections.get("privacy"), **data)
         if shares:
@@ -281,10 +281,10 @@ class Arguments:
         names: dict[tuple[str, str], Any] = {}
         if any(isinstance(value, Examples) or reads_examples(value) for value in self._objects.values()):
             raise ModelError(
-                "the workers of a server cannot get the model and its data from this program. Write one function that "
+                "the workers of a server cannot get the model and its data from this process. Write one function that "
                 "returns the model, in a file that all workers have, and name it together with files or a function for "
                 "the data: paramserver.train('net.py:network', 'net.py:data', server=…). See "
-                "docs/pytorch.md#on-a-running-server"
+                "docs/modules.md#on-a-running-server"
             )
         for (section, key), value in self._objects.items():
             if f"{section}.{key}" in METHODS:
@@ -293,7 +293,7 @@ class Arguments:
                     raise JobError(f"a server creates {key} itself, without arguments: give the class, not an object")
             elif section == "data":
                 raise DataError(
-                    f"the workers of a server cannot read data.{key} from this program: save the data in a file that "
+                    f"the workers of a server cannot read data.{key} from this process: save the data in a file that "
                     "all of them have, and give the name of the file"
                 )
             elif key == "start":
@@ -437,7 +437,7 @@ def _start_in_job(start: SavedModel | dict[str, Any]) -> dict[str, Any]:
     """
     if isinstance(start, SavedModel):
         raise ModelError(
-            "the workers of a server cannot read the model of start= from this program: save it in a folder that all "
+            "the workers of a server cannot read the model of start= from this process: save it in a folder that all "
             "of them have, and give the name of the folder"
         )
     if (size := sum(values.size for values in start.values())) > MAX_START_VALUES:

@@ -31,7 +31,7 @@ def name_for_remote_workers(model: Any, base: Path) -> tuple[str, dict[str, Any]
     file, _, attribute = name.rpartition(":")
     if not _matches_source_file(factory, base / file):
         log.warning(
-            "%s was edited after this program imported %s: the workers use the version in the file", file, attribute
+            "%s was edited after this process imported %s: the workers use the version in the file", file, attribute
         )
     options = {} if factory is model else options_that_create(model)
     if options is None:

@@ -74,7 +74,7 @@ def _key_of(keyword: str, kind: Kind, others: Collection[str]) -> Key:
     if keyword in _FAMILIAR_NAMES:
         raise JobError(f"unknown setting {keyword!r}: {_FAMILIAR_NAMES[keyword]}")
     allowed = [*others, *(name for name, key in KEYWORDS.items() if kind in key.declared.kinds)]
-    where = "See docs/pull-push.md#settings" if kind is PROGRAM else "help(paramserver.train) lists the settings"
+    where = "See docs/programs.md#settings" if kind is PROGRAM else "help(paramserver.train) lists the settings"
     raise JobError(f"unknown setting {keyword!r:.80}{did_you_mean(keyword, allowed) or '.'} {where}")
 
 

@@ -30,11 +30,11 @@ class Aggregation(Protocol):
     """Combines the gradients of a round, in mode `sync`."""
 
     def aggregate(self, gradients: Array, samples: Array, rng: np.random.Generator) -> Array:
-        """Return one gradient.
+        """Return one gradient, shape (size,). It is converted to the job's dtype.
 
         Args:
-            gradients: the mean gradient of each shard, of shape (shards, size). They may be overwritten.
-            samples: the number of examples behind each of them.
+            gradients: each shard's mean gradient, in the job's dtype, shape (shards, size). They may be overwritten.
+            samples: the number of examples behind each of them, int64, shape (shards,).
             rng: a random generator that follows from the job's seed and the step.
         """
 
@@ -50,7 +50,7 @@ class Consistency(Protocol):
 
         Args:
             shard: the shard that asks.
-            clocks: the number of steps that each shard has finished.
+            clocks: the number of steps that each shard has finished, int64, shape (shards,).
             rng: a random generator that follows from the job's seed and the step.
         """
 
@@ -74,12 +74,12 @@ class Optimizer(Protocol):
     def update(
         self, theta: Array, gradient: Array, state: dict[str, Array], step: OptimizerStep, rng: np.random.Generator
     ) -> Array:
-        """Return the new θ.
+        """Return the new θ, shape (size,). It is converted to the job's dtype.
 
         Args:
-            theta: the parameters as one flat vector.
-            gradient: the mean gradient.
-            state: the arrays that `state` names, as long as θ. They can be changed or replaced.
+            theta: the parameters as one flat vector, in the job's dtype, shape (size,).
+            gradient: the mean gradient, with the same dtype and shape.
+            state: the arrays that `state` names, with the same dtype and shape. They can be changed or replaced.
             step: the learning rate and other numbers.
             rng: a random generator that follows from the job's seed and the step.
         """
@@ -89,13 +89,16 @@ class Compressor(Protocol):
     """Compresses gradients before they are sent. See also `wire.error_feedback`."""
 
     def encode(self, gradient: Array, rng: np.random.Generator) -> Array:
-        """Return the numbers to send, at most as many as the gradient has.
+        """Return the numbers to send, shape (k,), for a float32 gradient of shape (size,). They become float32.
 
-        Their count may depend only on the length of the gradient, which is a flat vector.
+        k is at most `size`, and may depend only on `size`.
         """
 
     def decode(self, numbers: Array, size: int, rng: np.random.Generator) -> Array:
-        """Return the gradient of this size that the server uses; `rng` draws the same numbers as for `encode`."""
+        """Return the gradient that the server uses, shape (size,), from the float32 `numbers`, shape (k,).
+
+        `rng` draws the same numbers as for `encode`.
+        """
 
 
 #: For each job key, the methods that a user's class must define.

@@ -189,7 +189,7 @@ class DataSection(SettingsSection):
         WORKER,
         why_not={PRIVATE: "the mean and the deviation of the labels are exact"},
     )
-    #: Text columns, by name or number, whose cells become embedding keys. See docs/tables.md#sparse-models.
+    #: Columns of ids or text, by name or number, whose cells become embedding keys. See docs/data.md#sparse-models.
     hash: list[str] = setting(
         [],
         RESULT,

@@ -77,8 +77,8 @@ OUTSIDE_SYNC = MODES[1:]
 
 _DEFAULT_REASONS = {
     MODEL: "does not apply to a job with a model: leave it out",
-    MODULE: "is for tables, but this model gets its data unchanged: leave it out, and preprocess the data first or in "
-    "a Dataset",
+    MODULE: "is for tabular data, but this model gets its data unchanged: leave it out, and preprocess the data "
+    "first or in a Dataset",
     PROGRAM: "needs a model or data, but here your program computes the gradients: do this in your loop",
     SCRIPT: "does not apply to a script, which has its own loop: leave it out",
     PRIVATE: "a private job does not support it",

@@ -44,10 +44,10 @@ _BLOCK_VALUES = 1 << 14
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A table of a model: rows of `dim` numbers by int64 key. Initial values are uniform in [−scale, scale).
+    """An embedding table: for each int64 key, a row of shape (dim,) in the job's dtype.
 
-    The last `memory` numbers start at 0. They exist only in jobs with local steps, and only the model's `learn` method
-    sees them.
+    Initial values are uniform in [−scale, scale). The last `memory` numbers start at 0. They exist only in jobs with
+    local steps, and only the model's `learn` method sees them.
 
     Raises:
         RequestError: if a number is out of bounds.

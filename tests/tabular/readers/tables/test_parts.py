@@ -34,7 +34,7 @@ def test_a_folder_or_a_pattern_is_one_table(parts, name):
 def test_a_folder_of_other_files_is_refused(parts):
     (parts / "test.csv").write_text("a,b,y\n1,2,3\n")
     with pytest.raises(
-        DataError, match=r"not numbered parts of one table: part-0\.csv.*a pattern such as .*parts/\*\.csv"
+        DataError, match=r"not numbered parts of one data set: part-0\.csv.*a pattern such as .*parts/\*\.csv"
     ):
         open_source("parts", access=Access.unrestricted(parts.parent))
 
@@ -77,7 +77,7 @@ def test_the_user_is_warned_of_parquet_files_with_unlike_names(tmp_path, monkeyp
     assert result.data.rows == len(result.predict(folders["new"])) == 20
     assert any(note.startswith("source-") and "feb.parquet, jan.parquet" in note for note in result.data.notes)
     for use in uses:
-        assert f"{use}-{is_large}-{workers}: all files of this folder are read as one table" in caplog.text
+        assert f"{use}-{is_large}-{workers}: all files of this folder are read together" in caplog.text
 
 
 def test_an_empty_folder_that_a_pattern_matches_is_named(parts):

@@ -79,7 +79,7 @@ class Step:
 
         Args:
             batch: tensors or arrays, in any tuples, lists and dicts. It must be the same in every process.
-            dim: the dimension of the rows.
+            dim: the dimension of the rows. A part has fewer rows, and otherwise the same shapes and dtypes.
 
         Raises:
             RequestError: if the batch cannot be divided, or differs between processes.
@@ -125,7 +125,7 @@ class Step:
         """Compute the gradient of the current part, as `loss.backward()` does.
 
         Args:
-            loss: the loss of the part.
+            loss: the loss of the part, a float tensor with one element.
             weight: the mean's denominator, if not the row count: the number of tokens that are not padding, or
                 the sum of the class weights. With 0, the part adds nothing, and the loss may be NaN.
             scaler: a `torch.amp.GradScaler` that scales the loss first.

@@ -158,7 +158,7 @@ class GradientVector:
         if sparse := [name for name, each in zip(names, values, strict=True) if each is not None and each.is_sparse]:
             raise RequestError(
                 f"the gradient of {sparse[0]} is sparse. Leave out sparse=True, or let the server hold the embedding "
-                "table: paramserver.train(module, data), see docs/pytorch.md#sparse-embeddings"
+                "table: paramserver.train(module, data), see docs/modules.md#sparse-embeddings"
             )
         buffers = self.buffers.undo()
         for name, before in self.buffers.statistics.items():

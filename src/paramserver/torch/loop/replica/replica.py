@@ -63,7 +63,7 @@ def find_server(argument: Server | None) -> Server:
         # The user may have set the variable only for commands such as `paramserver status`.
         warn_once(
             log,
-            f"this program trains on the server at {from_environment}, because {SERVER_VARIABLE} is set. To train "
+            f"this script trains on the server at {from_environment}, because {SERVER_VARIABLE} is set. To train "
             "without a server, unset the variable",
         )
     if (
