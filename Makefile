@@ -130,7 +130,7 @@ kubernetes: $(call with,test) ## test examples/kubernetes, also with evictions; 
 	$(if $(IMAGE),,$(error name an image of this repository that the cluster can pull: make kubernetes IMAGE=NAME:TAG))
 	IMAGE=$(IMAGE) $(BIN)/python -m pytest -m kubernetes tests/containers
 
-windows: $(call with,test) .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, see docs/machines.md (some minutes)
+windows: $(call with,test) .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, see CONTRIBUTING.md (some minutes)
 	$(BIN)/python -m pytest -m windows tests/platforms
 
 .venv-windows/.ready: pyproject.toml tests/platforms/set_up_wine.sh | $(VENV)/.ready

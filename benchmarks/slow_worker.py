@@ -2,7 +2,8 @@
 
 Real processes train a softmax regression on the digits with SGD, and sleep in every step. Both modes compute the same
 number of gradients, and `async` has the learning rate of `sync` divided by the shards. This module computes each loss
-itself, on all rows, at the θ that the server returns. Takes about eight minutes.
+itself, on all rows, at the θ that the server returns. For the picture in the README, it also reads θ while a program
+trains. Takes about eight minutes.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from pathlib import Path
@@ -31,7 +32,7 @@ from benchmarks.page import ROOT, environment, table, write_between
 from paramserver.models.batches import Batch
 from paramserver.wire.security.keys import use_no_key
 
-PAGE = ROOT / "docs/performance.md"
+PAGE, PICTURE = ROOT / "docs/performance.md", ROOT / "docs/slow-worker.svg"
 
 #: How many times as long as the others each worker sleeps.
 SLOWNESS = (1, 1, 1, 4)
@@ -41,6 +42,8 @@ SLOWNESS_VARIABLE = "BENCHMARK_SLOWNESS"
 RATE, BATCH = 0.5, 32
 PROGRAM_STEPS, PROGRAM_SLEEP_S = 200, 0.02
 JOB_SHARDS, JOB_STEPS, JOB_SLEEP_S = 16, 100, 0.015
+#: Time between two points of a curve.
+READ_EVERY_S = 0.2
 
 Theta = dict[str, NDArray[Any]]
 
@@ -50,6 +53,8 @@ class Run(NamedTuple):
 
     loss: float
     seconds: float
+    #: For a program, pairs of seconds and loss.
+    curve: Sequence[tuple[float, float]] = ()
 
 
 @cache
@@ -114,10 +119,19 @@ def run_program(address: str, seed: int, mode: str, is_sorted: bool) -> Run:
     if mode == "async":
         settings = {"updates": PROGRAM_STEPS * workers, "learning_rate": RATE / workers, "weighted": is_sorted}
     context = multiprocessing.get_context("spawn")
-    with context.Manager() as manager, ProcessPoolExecutor(workers, context) as pool:
-        work = partial(rank_of_program, address, seed, is_sorted, settings | {"mode": mode}, manager.Barrier(workers))
-        seconds = max(pool.map(work, range(workers)))
-    return Run(loss_and_gradient(ps.read(address, "digits"), *digits())[0], seconds)
+    with context.Manager() as manager, ProcessPoolExecutor(workers, context) as pool, ps.Client(address) as client:
+        start = manager.Barrier(workers + 1)
+        work = partial(rank_of_program, address, seed, is_sorted, settings | {"mode": mode}, start)
+        ranks = [pool.submit(work, rank) for rank in range(workers)]
+        start.wait(timeout=60)
+        began, readings = time.monotonic(), [(0.0, zeros())]
+        while wait(ranks, READ_EVERY_S).not_done:
+            readings.append((time.monotonic() - began, client.pull("digits")[0]))
+        readings.append((max(rank.result() for rank in ranks), client.pull("digits")[0]))
+    # The losses are computed afterwards, so that they take no time from the workers.
+    curve = [(seconds, loss_and_gradient(theta, *digits())[0]) for seconds, theta in readings]
+    seconds, loss = curve[-1]
+    return Run(loss, seconds, curve)
 
 
 def run_job(address: str, seed: int, mode: str) -> Run:
@@ -148,10 +162,12 @@ def run_job(address: str, seed: int, mode: str) -> Run:
         return Run(loss_and_gradient(client.pull()[0], *digits())[0], seconds)
 
 
+#: The set-up that the picture shows.
+DRAWN = "program, shards alike, `updates`"
 SET_UPS: dict[str, Callable[[str, int, str], Run]] = {
-    "program, shards alike, `updates`": partial(run_program, is_sorted=False),
+    DRAWN: partial(run_program, is_sorted=False),
     "program, shards sorted by label, `weighted`": partial(run_program, is_sorted=True),
-    f"job, {JOB_SHARDS} movable shards": run_job,
+    f"job file, {JOB_SHARDS} movable shards": run_job,
 }
 
 
@@ -175,11 +191,37 @@ def _on_new_server(run: Callable[[str, int, str], Run], seed: int, mode: str) ->
             return run(file.read_text(encoding="utf-8").strip(), seed, mode)
 
 
-def measure(repeats: int) -> list[str]:
-    """Return the table. Each run of `async` is compared with a run of `sync` that has the same seed."""
+def measure(repeats: int) -> dict[str, list[list[Run]]]:
+    """Return, for each set-up and each seed, a run in `sync` and a run in `async`."""
+    return {
+        name: [[_on_new_server(run, seed, mode) for mode in ("sync", "async")] for seed in range(repeats)]
+        for name, run in SET_UPS.items()
+    }
+
+
+def draw(pairs: list[list[Run]]) -> None:
+    """Write the picture of the loss over time, with a line for each run."""
+    from matplotlib.figure import Figure
+
+    from benchmarks.experiments.report import COLOURS
+
+    figure = Figure(figsize=(7, 2.8), layout="constrained")
+    axes = figure.subplots()
+    for mode, runs, colour in zip(("sync", "async"), zip(*pairs, strict=True), COLOURS, strict=False):
+        for run in runs:
+            [line] = axes.plot(*zip(*run.curve, strict=True), color=colour, linewidth=1, marker="o", markevery=[-1])
+        line.set_label(mode)
+    axes.set(title="Four workers, one of them four times slower", xlabel="seconds", ylabel="loss on all rows")
+    axes.set(xlim=(0, None), ylim=(0, None))
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(frameon=False)
+    figure.savefig(PICTURE, metadata={"Date": None})
+
+
+def summarise(runs: dict[str, list[list[Run]]]) -> list[str]:
+    """Return the table. Each run of `async` is compared with the run of `sync` that has the same seed."""
     body = []
-    for name, run in SET_UPS.items():
-        pairs = [[_on_new_server(run, seed, mode) for mode in ("sync", "async")] for seed in range(repeats)]
+    for name, pairs in runs.items():
         excess = [100 * (other.loss / sync.loss - 1) for sync, other in pairs]
         shares = [other.seconds / sync.seconds for sync, other in pairs]
         sync_s = statistics.median(sync.seconds for sync, _ in pairs)
@@ -194,16 +236,18 @@ def _with_range(values: list[float], digits: int) -> str:
 def main() -> None:
     """Measure and print the table."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.slow_worker", description=__doc__)
-    parser.add_argument("--write", action="store_true", help=f"put the table into docs/{PAGE.name}")
+    parser.add_argument("--write", action="store_true", help=f"update docs/{PAGE.name} and docs/{PICTURE.name}")
     parser.add_argument("--repeats", type=int, default=5)
     chosen = parser.parse_args()
     use_no_key()
     os.environ["OMP_NUM_THREADS"] = "1"
     where = environment()
-    lines = [*measure(chosen.repeats), "", where]
+    runs = measure(chosen.repeats)
+    lines = [*summarise(runs), "", where]
     print("\n".join(lines))
     if chosen.write:
         write_between(PAGE, "slow worker", lines)
+        draw(runs[DRAWN])
 
 
 if __name__ == "__main__":

@@ -57,7 +57,7 @@ DEFAULTS = ROOT / "tests/wire/job/job_defaults.json"
 MODELS = ("logistic_regression", "mlp", "my.py:Own")
 
 #: The types of TOML.
-TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", dict: "table", list: "list"}
+TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", dict: "dict", list: "list"}
 BOUNDS = {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}
 
 #: What `train` accepts for a key besides the type that it has in a job file.
@@ -155,7 +155,7 @@ def _keys_that_replace_methods() -> str:
 def _used_by(key: str, declared: Declaration) -> str:
     """Return the kinds of job, the modes and the optimizers that use a key."""
     kinds = declared.kinds
-    jobs = "jobs" if MODULE in kinds else "jobs with a table"
+    jobs = "job files" if MODULE in kinds else "job files with tabular data"
     parts = [", ".join([jobs] * (MODEL in kinds) + ["programs"] * (PROGRAM in kinds))]
     if declared.is_option:
         parts.append(", ".join(f"`{name}`" for name, record in OPTIMIZERS.items() if key in record.options))

@@ -1,4 +1,4 @@
-"""Writes eight days of a made-up click log: `python examples/click_log.py FOLDER`. docs/tables.md trains on it."""
+"""Writes eight days of a made-up click log: `python examples/click_log.py FOLDER`. docs/clicks.md trains on it."""
 
 import csv
 import sys

@@ -51,7 +51,7 @@ def differences(wheel: Path) -> list[str]:
 
 def train_in_a_new_environment(wheel: Path, folder: Path) -> None:
     """Install the wheel in `folder`, and check that a tutorial's job prints what it says."""
-    tutorial = (ROOT / "docs/tables.md").read_text(encoding="utf-8")
+    tutorial = (ROOT / "docs/tabular.md").read_text(encoding="utf-8")
     code, output = re.findall(r"```python\n([^`]*load_digits[^`]*)```\n\n```\n(.*?)```", tutorial, re.DOTALL)[0]
     venv.create(folder / "venv")
     python = folder / "venv" / ("Scripts" if sys.platform == "win32" else "bin") / "python"

@@ -43,7 +43,8 @@ def main() -> None:
         where = environment()
         lines = [*parts[name](), "", where]
         print("\n".join(lines))
-        if options.write:
+        # The docs only summarise the sweep.
+        if options.write and name != "sweep":
             write_between(ROOT / "docs/performance.md", f"clicks-{name}", lines)
 
 

@@ -1,4 +1,4 @@
-"""Federated averaging (McMahan et al., 2017) at two sites. See docs/pull-push.md#federated-averaging."""
+"""Federated averaging (McMahan et al., 2017) at two sites. See docs/programs.md#federated-averaging."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""The section on click logs in docs/tables.md runs as it is printed."""
+"""The tutorial docs/clicks.md runs as it is printed."""
 
 from __future__ import annotations
 
@@ -22,11 +22,10 @@ ROOT = Path(__file__).parents[2]
 def test_the_commands_and_the_python_lines_give_the_same_predictions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    page = (ROOT / "docs/tables.md").read_text(encoding="utf-8")
-    section = page[page.index("## Click logs") : page.index("### Ratings")]
+    page = (ROOT / "docs/clicks.md").read_text(encoding="utf-8")
 
     def blocks(language: str) -> list[str]:
-        return re.findall(f"```{language}\n(.*?)```", section, re.DOTALL)
+        return re.findall(f"```{language}\n(.*?)```", page, re.DOTALL)
 
     monkeypatch.chdir(tmp_path)
     [job] = blocks("toml")

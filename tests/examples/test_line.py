@@ -39,7 +39,7 @@ def test_a_server_and_two_workers_print_slope_and_intercept_in_sync_and_async(tm
 
 def test_two_workers_that_each_own_a_file_fit_the_line_of_all_rows(tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    section = README.partition("## Jobs")[2].partition("\n## ")[0]
+    section = README.partition("## The client")[2].partition("\n## ")[0]
     serve, *workers, train = map(shlex.split, re.findall(r"^\$ paramserver (.*)", section, re.MULTILINE))
     cluster = Cluster(tmp_path)
     try:
@@ -56,16 +56,22 @@ def test_two_workers_that_each_own_a_file_fit_the_line_of_all_rows(tmp_path: Pat
     assert [*map(float, line)] == pytest.approx([2, 1], abs=0.03)
 
 
-def test_the_readme_is_short_and_its_times_are_the_measured_ones() -> None:
+def test_the_readme_is_short_and_its_ratios_are_the_measured_ones() -> None:
     assert len(README.splitlines()) <= 150
     performance = (ROOT / "docs/performance.md").read_text(encoding="utf-8")
-    ratios = [float(ratio) for ratio in re.findall(r"^\| \d × \d \| \S+ \| \S+ \| (\S+) \| \S+ \|", performance, re.M)]
-    assert f"a step took {min(ratios):.1f} to {max(ratios):.1f} times as long" in README
-    loops = re.findall(r"^\| (\d) × \d.* \| (\S+) \(\S+ to \S+\) \|$", performance, re.M)
-    several = [float(ratio) for machines, ratio in loops if machines != "1"]
-    one = [float(ratio) for machines, ratio in loops if machines == "1"]
-    assert f"your loop took {min(several):.1f} to {max(several):.1f} times as long" in README
-    assert f"on one machine gave ratios of {min(one):.1f} to {max(one):.1f}" in README
+
+    def measured(row: str, column: int) -> str:
+        [line] = [line for line in performance.splitlines() if line.startswith(f"| {row} |")]
+        return line.split("|")[column + 1].split()[0]
+
+    assert re.findall(r"\| ([\d.]+) \|$", README, re.MULTILINE) == [
+        measured("1,000,000 values, `sync`", 1),
+        measured("1,000,000 values, `sync`", 2),
+        measured("1,000 values, 16 workers, `sync`", 2),
+        measured("2 × 1, real transformer, 7.2 M (6.4 M embedding), 1 Gbit/s", 3),
+        measured("1 × 2, real perceptron, 0.1 M", 3),
+        measured("linear, csv", 2),
+    ]
 
 
 def test_the_help_cuts_off_no_summary_and_gives_flags_no_type(

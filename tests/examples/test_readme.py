@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 #: Code, followed by its output.
 EXAMPLES = [
     pytest.param(*found, id=f"{name}-{number}")
-    for name in ("README.md", "docs/tables.md", "docs/pytorch.md", "docs/extending.md")
+    for name in ("README.md", "docs/tabular.md", "docs/data.md", "docs/modules.md", "docs/extending.md")
     for number, found in enumerate(
         re.findall(r"```python\n([^`]*)```\n\n```\n(.*?)```", (ROOT / name).read_text(encoding="utf-8"), re.DOTALL)
     )

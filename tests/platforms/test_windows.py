@@ -48,7 +48,7 @@ def windows(_installed: None, tmp_path: Path) -> OtherSystem:
 
 
 def test_the_job_of_the_tutorial_prints_what_it_does_on_linux(windows: OtherSystem, tmp_path: Path) -> None:
-    tutorial = (ROOT / "docs/tables.md").read_text(encoding="utf-8")
+    tutorial = (ROOT / "docs/tabular.md").read_text(encoding="utf-8")
     example = re.findall(r"```python\n([^`]*load_digits[^`]*)```", tutorial)[0]
     (tmp_path / "example.py").write_text(f"{example}print(result.theta_sha256)\n", encoding="utf-8")
     assert windows.run("example.py") == OtherSystem([sys.executable], {}, tmp_path).run("example.py")

@@ -1,4 +1,4 @@
-"""The examples of the README and of docs/pull-push.md run as printed, apart from the port."""
+"""The examples of the README, docs/pull-push.md and docs/programs.md run as printed, apart from the port."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from tests.support.processes.cluster import DEADLINE_S
 from tests.support.workloads.counting import in_thread
 
 ROOT = Path(__file__).parents[2]
-README, TUTORIAL = ((ROOT / name).read_text(encoding="utf-8") for name in ("README.md", "docs/pull-push.md"))
+README = (ROOT / "README.md").read_text(encoding="utf-8")
+PAGES = "".join((ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("pull-push.md", "programs.md"))
 EXAMPLES = {path.stem: path.read_text(encoding="utf-8") for path in (ROOT / "examples/pull_push").glob("*.py")}
 DEFAULT = "127.0.0.1:50051"
 
@@ -34,7 +35,7 @@ def run_both_ranks(example: str, address: str) -> str:
 
 def test_the_printed_code_is_that_of_the_examples() -> None:
     pattern = re.compile(r"```python\n(.*?)```", re.DOTALL)
-    for block in (pattern.findall(README)[0], *pattern.findall(TUTORIAL)):
+    for block in (pattern.findall(README)[0], *pattern.findall(PAGES)):
         assert any(block.replace("\n\n", "\n") in code.replace("\n\n", "\n") for code in EXAMPLES.values()), block
 
 
@@ -47,15 +48,15 @@ def test_the_readme_fits_the_line(address: str) -> None:
 
 @pytest.mark.ci
 @pytest.mark.parametrize("example", ["words", "federated"])
-def test_an_example_prints_what_the_tutorial_says(address: str, example: str) -> None:
-    assert f"Both print `{run_both_ranks(example, address)}`" in TUTORIAL
+def test_an_example_prints_what_the_docs_say(address: str, example: str) -> None:
+    assert f"Both print `{run_both_ranks(example, address)}`" in PAGES
 
 
 @pytest.mark.long
 @pytest.mark.skipif(not shutil.which("grpcurl"), reason="needs grpcurl")
 def test_grpcurl_takes_a_step(address: str, tmp_path: Path) -> None:
     (tmp_path / "protos").symlink_to(ROOT / "protos")
-    [script] = re.findall(r"```bash\n(.*?)```", TUTORIAL, re.DOTALL)
+    [script] = re.findall(r"```bash\n(.*?)```", PAGES, re.DOTALL)
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     command = ["bash", "-e", "-c", script.replace(DEFAULT, address)]
     output = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True, timeout=DEADLINE_S)

@@ -10,7 +10,7 @@ import pytest
 from paramserver.tabular.readers.memory import open_table
 from paramserver.wire.errors import DataError
 
-TUTORIAL = Path(__file__).parents[3] / "docs/tables.md"
+PAGE = Path(__file__).parents[3] / "docs/data.md"
 
 
 @pytest.mark.parametrize("cells", [[[1.0], [2.0]], [np.ones(2), np.ones(2)], [["a"], []], [{"size": 1}, {"size": 2}]])
@@ -19,8 +19,8 @@ def test_a_list_is_refused_with_a_recipe(cells, hashed):
     with pytest.raises(DataError, match=r"column 'a' holds .* give each element a column of its own") as error:
         open_table("data", pd.DataFrame({"a": cells, "y": [0, 1]}), hash=hashed)
     message = str(error.value)
-    assert "docs/tables.md#lists-vectors-and-uuids" in message
-    assert "### Lists, vectors and UUIDs\n" in TUTORIAL.read_text(encoding="utf-8")
+    assert "docs/data.md#lists-vectors-and-uuids" in message
+    assert "### Lists, vectors and UUIDs\n" in PAGE.read_text(encoding="utf-8")
     # A column cannot be both in `hash` and in `ignore`.
     assert ("`hash`" in message, "ignore" in message) == (bool(hashed), not hashed)
 
