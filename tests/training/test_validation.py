@@ -267,3 +267,18 @@ def test_lbfgs_calls_its_parameters_the_best_only_if_validation_chose_them(
     print_result(result)
     assert ("best validation" in capsys.readouterr().out) == is_best
     assert ("best validation" in result._repr_html_()) == is_best
+
+
+@pytest.mark.ci
+def test_a_server_evaluates_the_parameters_that_lbfgs_returns(tmp_path: Path) -> None:
+    x = np.random.default_rng(0).normal(size=(40, 3))
+    y = (x @ [1.0, 2.0, 3.0] > 0).astype(int)
+    np.savez(tmp_path / "train.npz", x=x, y=y)
+    np.savez(tmp_path / "opposite.npz", x=x, y=1 - y)
+    data = {"source": "train.npz", "validation": "opposite.npz", "test": "opposite.npz"}
+    job = ps.Job.from_dict({"task": {"use": "logistic_regression"}, "data": data})
+    with LocalCluster(1, tmp_path, tmp_path) as cluster, ps.Client(cluster.address) as client:
+        theta = ps.train(job, server=cluster.address, base=tmp_path).theta
+        scores = client.evaluate(base=tmp_path)
+    margins = (1 - 2 * y) * (x @ theta["w"] + theta["b"])
+    assert scores["test_log_loss"] == pytest.approx(np.logaddexp(0, -margins).mean(), rel=1e-4)

@@ -69,7 +69,7 @@ def train(
             docs/modules.md.
         data: arrays `(X, y)`, a DataFrame together with `label`, or a name as in `data.source` of a job file, such as
             `"train.csv"`. X has real numbers of any dtype, with shape (n, features) or (n, …), and may be a
-            scipy.sparse matrix. y has numbers, booleans or text, with shape (n,), or (n, k) for k numbers in each row.
+            scipy.sparse matrix. y has numbers, booleans or text, with shape (n,), or (n, k) if the model is your own.
             Not needed if `model` is a `Job`. A list of pairs `(X, y)` gives each shard its own rows, except with
             PyTorch and JAX.
         labels: y, if `data` has only the features, or the name of the label's column.

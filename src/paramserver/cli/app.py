@@ -73,7 +73,7 @@ class _Commands(TyperGroup):
 app = new_app(
     cls=_Commands,
     help="A parameter server: it holds a model's parameters, while workers on any number of machines pull them and "
-    "push gradients.\n\nA job is one training on a server. It comes from a program, which pulls and pushes with "
+    "push gradients.\n\nA job is one training task on a server. It comes from a program, which pulls and pushes with "
     "ps.connect; from a job file, which names a model and its data; or from a script, which is your own PyTorch loop.",
     context_settings=HELP_SETTINGS,
     no_args_is_help=True,

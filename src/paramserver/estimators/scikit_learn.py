@@ -121,7 +121,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
 
         Args:
             X: an array of real numbers, a scipy.sparse matrix or a DataFrame, shape (n, features).
-            y: the labels, shape (n,): real numbers, or for a classifier also booleans or text.
+            y: the labels, shape (n,) or (n, 1): real numbers, or for a classifier also booleans or text.
             sample_weight: the weight of each row, real numbers of shape (n,).
             eval_set: validation data `(X_val, y_val)`, or `(X_val, y_val, weights)`. The model is scored on it after
                 each epoch, and keeps the parameters with the lowest loss. With `lbfgs`, the default of linear models,

@@ -65,8 +65,8 @@ def train(
             tokens or weights, return `{"loss": mean, "denominator": count}`, so that shards are weighted correctly.
         params: the initial parameters, a pytree of float arrays of any shapes.
         data: a pair of arrays (X, y), each of shape (n, …). X and y can also be tuples or dicts of such arrays. The
-            loss function gets their rows with unchanged dtypes and shapes, except that strings in y become the class
-            numbers 0, 1, 2, … in alphabetical order.
+            loss function gets their rows with the same shapes. Strings in y become the class numbers 0, 1, 2, … in
+            alphabetical order. JAX converts 64-bit numbers to 32 bits, here and in `params`, unless you enable x64.
         validation: data of the same kind, on which the parameters are scored during training. Or the share of the rows
             of `data` to hold out for this, such as 0.2.
         test: like `validation`, but scored at the end of training.

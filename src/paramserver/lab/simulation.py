@@ -114,7 +114,7 @@ class Moment:
 
     @property
     def theta(self) -> dict[str, Array]:
-        """A copy of the parameters, with the shapes of `init` and the job's dtype. Read it only while `until` runs."""
+        """A copy of the parameters, with the shapes and dtypes of `Result.theta`. Read it only while `until` runs."""
         return self._pull()
 
     def scores(self) -> dict[str, float]:

@@ -108,7 +108,7 @@ class Batch:
 
     @property
     def mean_label(self) -> NDArray[Any]:
-        """Return the mean of `y`, weighted by the weights of the examples: shape (1,). It is 0 if all weights are 0."""
+        """Return the weighted mean of `y`, a float array of shape (1,). It is 0 if all weights are 0."""
         weights = self.weights
         if weights is not None and not weights.any():
             return np.zeros(1, self.y.dtype)
@@ -127,7 +127,9 @@ class Batch:
 
     @property
     def labels(self) -> NDArray[np.int64]:
-        """Return the class numbers 0 … classes − 1, int64, shape (n,): class k is the k-th label in ascending order.
+        """Return the class numbers 0 … classes − 1, int64, with the shape of `y`, usually (n,).
+
+        Class k is the k-th label in ascending order.
 
         Raises:
             DataError: if the batch has a label that is none of these classes.

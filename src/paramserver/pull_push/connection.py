@@ -151,8 +151,8 @@ class Connection:
             rows: integer keys of any shape, by the name of their table. A step may pull rows any number of times.
 
         Returns:
-            The tensors by name, with the shapes and the dtype of `init`. With `rows`, only an array of the shape
-            `(*keys.shape, dim)` for each table, in θ's dtype.
+            The tensors by name, with the shapes of `init`. With `rows`, only an array of the shape
+            `(*keys.shape, dim)` for each table. All have the dtype of `init`, unless the job sets `dtype`.
 
         Raises:
             JobFailed: if the job fails, or the server has lost it.

@@ -91,8 +91,9 @@ class Client(ControlClient):
         has one array of shape `(*keys.shape, dim)` for each table.
 
         With `best`, return those with the best validation score. Before the first validation, return the current
-        ones. An embedding table `t` has two entries: `t.keys`, int64 in ascending order, shape (n,), and `t.rows`,
-        shape (n, dim). The parameters of a built-in linear model apply to the data as it is, without scaling.
+        ones. An embedding table `t` is `t.keys`, int64 in ascending order, shape (n,), and `t.rows`, in the job's
+        dtype, shape (n, dim). It can also have `t.versions`; see `paramserver.read`. The parameters of a built-in
+        linear model apply to the data as it is, without scaling.
 
         Large tables never have to fit in memory: they are read-only views of a file. With `file`, which ends in
         `.safetensors` or `.npz`, the parameters are also saved there. An earlier file stays until they are complete.
@@ -183,7 +184,8 @@ class Client(ControlClient):
                 "a job from a server may not read a URL with your credentials. Name the data yourself: "
                 f"paramserver evaluate {status.name} {settings.data.test} --server {self.address}"
             )
-        pulled, with_statistics = self._pull(pb.PullRequest(job_id=status.job_id, best=True))
+        best = Job.from_json(status.job_json).returns_best
+        pulled, with_statistics = self._pull(pb.PullRequest(job_id=status.job_id, best=best))
         assert with_statistics is not None
         access = Access.if_named(base) if sent is None else Access.unrestricted(Path(base or ".").resolve())
         model = load_model(settings.task.use, settings.task.options, access)

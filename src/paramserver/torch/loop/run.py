@@ -172,7 +172,7 @@ class Run:
         All processes must make the call. If the main process dies before it, another one decides.
 
         Args:
-            value: tensors, arrays, numbers or text, in any lists and dicts. Their shapes and dtypes do not change.
+            value: numbers, text, or numeric tensors and arrays, in any lists and dicts. Shapes and dtypes are kept.
 
         Raises:
             RequestError: inside the loop over a step's parts, or if only some processes make the call.

@@ -52,8 +52,9 @@ class Result:
         reason: why the job ended, in one sentence.
         theta: the parameters by name, with the shapes of the model's `init`, in the job's dtype. If the job has
             validation data, those with the best validation score; `lbfgs` is an exception, see
-            docs/job-file.md#validation. For a PyTorch module, this is its whole `state_dict`. A built-in linear
-            model's weights apply to unscaled data, and can be float64. For embedding tables, see `Client.pull`.
+            docs/job-file.md#validation. For a PyTorch module, this is its whole `state_dict`, with its dtypes. A
+            built-in linear model's weights apply to unscaled data, and can be float64. For embedding tables, see
+            `Client.pull`.
         history: one named tuple for each step, with the fields `step`, `version`, `seconds`, `loss`, `samples` and
             `epoch`. Outside `sync`, these losses come from recent pushes, and can be far below the loss of `theta`.
         final_loss: the loss of `theta` on the training data, without penalties. It is computed if a job is done and

@@ -129,7 +129,7 @@ class TrainedModel:
         return SavedModel(self.job, self._encoding, self.theta)
 
     def with_classes(self, labels: NDArray[Any]) -> TrainedModel:
-        """Return a copy of this model with different class labels."""
+        """Return a copy of this model with different class labels: integers, booleans or text, shape (classes,)."""
         stats = deepcopy(self._encoding.stats)
         del stats.labels[:], stats.names[:]
         stats.classes = len(labels)
@@ -153,7 +153,8 @@ class TrainedModel:
     def classes(self) -> NDArray[Any]:
         """The labels of the classes, in the order of `predict_proba`; empty if predictions are not classes.
 
-        They are int64, booleans or text, shape (classes,).
+        They are int64, booleans or text, shape (classes,). The array is also empty if a PyTorch or JAX model got class
+        numbers as its targets. Column k of `predict_proba` is then class k.
         """
         stats = self._encoding.stats
         if not predicts_classes(self.job, stats):
@@ -171,7 +172,8 @@ class TrainedModel:
         """Return the predicted label of each row: a class as it was in the training data, or a value.
 
         The result has the shape of the training labels: (n,), (n, 1) if they were a column, or (n, k) for k values in
-        each row. Classes have the dtype of `classes`, and values are float32 or float64, depending on the model.
+        each row. Classes have the dtype of `classes`, or int64 if that is empty. Values are float32 or float64,
+        depending on the model. If a PyTorch module predicts values, the result has the shape of its output.
 
         Raises:
             DataError: if the data do not fit the model.
@@ -180,7 +182,10 @@ class TrainedModel:
         return np.concatenate([*self.predict_blocks(x)])
 
     def predict_blocks(self, x: Any, probabilities: bool = False) -> Iterator[NDArray[Any]]:
-        """Yield the result of `predict` or `predict_proba` in blocks of rows, for files that are larger than memory."""
+        """Yield the result of `predict` or `predict_proba` in blocks of rows, for files that are larger than memory.
+
+        A block has the same dtype and shape as that result, apart from the number of rows.
+        """
         if probabilities:
             return self._call("predict_proba", x)
         return map(self._as_labels, self._call("predict", x))

@@ -97,7 +97,7 @@ class Compressor(Protocol):
     def decode(self, numbers: Array, size: int, rng: np.random.Generator) -> Array:
         """Return the gradient that the server uses, shape (size,), from the float32 `numbers`, shape (k,).
 
-        `rng` draws the same numbers as for `encode`.
+        The gradient is converted to float32. `rng` draws the same numbers as for `encode`.
         """
 
 

@@ -487,7 +487,7 @@ class ServerSection(SettingsSection):
     #: The longest silence of a worker before others take over its shards. It is shorter if steps are short, see
     #: docs/guarantees.md#deadlines.
     lease_s: float = setting(10.0, OPERATION, JOB | SCRIPT | ALL_METHODS, SERVER, why_not=_NO_DEADLINE, ge=0.1)
-    #: A worker loses its shards and is restarted if a step takes longer than this, and ten times as long as usual.
+    #: A worker loses its shards and is restarted if a step takes longer than both this and ten usual steps.
     stuck_s: float = setting(60.0, OPERATION, JOB | ALL_METHODS, SERVER, why_not=_NO_DEADLINE, ge=0.1)
     #: The job fails after this long without a worker that can take a shard or replace a stuck worker; 0: never.
     absent_s: float = setting(3600.0, OPERATION, JOB | PROGRAM | SCRIPT | ALL_METHODS, SERVER, ge=0)

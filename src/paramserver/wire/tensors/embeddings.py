@@ -47,7 +47,7 @@ class Table:
     """An embedding table: for each int64 key, a row of shape (dim,) in the job's dtype.
 
     Initial values are uniform in [−scale, scale). The last `memory` numbers start at 0. They exist only in jobs with
-    local steps, and only the model's `learn` method sees them.
+    local steps, and only the model's `learn` method sees them. In other jobs, a row has `dim` − `memory` numbers.
 
     Raises:
         RequestError: if a number is out of bounds.
