@@ -222,7 +222,7 @@ def test_settings_are_the_keys_of_a_job_file(tmp_path: Path) -> None:
         ((Line, (X, Y)), {"epochs": -1}, r"'train.epochs' is -1"),
         ((Line,), {}, r"needs data: arrays such as \(X, y\)"),
         (((X, Y),), {}, "the model is of type tuple"),
-        ((Line, X), {}, r"one table: name the column .* label='price', or give \(X, y\)"),
+        ((Line, X), {}, r"no separate labels: name the column .* label='price', or give \(X, y\)"),
         ((Line, (X, Y[:-1])), {}, "x has 300 rows but there are 299 labels"),
         ((Line, (X, Y)), {"options": {"slop": 1}}, "'session:Line' has no option 'slop', did you mean 'slope'"),
         ((Line, (X, Y)), {"slop": 1}, "unknown setting 'slop', did you mean 'slope'"),

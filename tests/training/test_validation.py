@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -182,10 +183,17 @@ def test_tables_are_validated_and_kept_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_async_validates_too(tmp_path: Path, walk: dict[str, Any]) -> None:
-    result = train(tmp_path, walk | {"train": {"epochs": 4, "mode": "async"}, "stop": {}}, workers=2)
-    # The final θ may differ from θ after epoch 4.
-    assert [each.epoch for each in result.validations][:4] == [1.0, 2.0, 3.0, 4.0]
+@pytest.mark.parametrize("workers", [1, 2])
+def test_async_validates_too(tmp_path: Path, walk: dict[str, Any], workers: int) -> None:
+    result = train(tmp_path, walk | {"train": {"epochs": 4, "mode": "async"}, "stop": {}}, workers=workers)
+    # The final θ may differ from θ after epoch 4, and is then scored again.
+    epochs = list(dict.fromkeys(each.epoch for each in result.validations))
+    if workers == 1:
+        assert epochs == [1.0, 2.0, 3.0, 4.0]
+    else:
+        # The worker of shard 0 validates at its next pull. The other worker does not wait, so that can be steps later.
+        assert epochs[-1] == 4.0
+        assert all(int(earlier) < int(later) for earlier, later in pairwise([0, *epochs]))
     assert result.best is not None
     assert result.best.loss == min(each.loss for each in result.validations)
 

@@ -158,7 +158,7 @@ def test_a_column_of_several_types_is_text() -> None:
         ((X[:2], Y[:2], [1.0, -2.0]), "row 1, counted from 0: the weight is -2"),
         ((X, Y, [1, 2]), r"the weights: shape \(2,\)"),
         (np.zeros((3, 2, 2)), r"ndarray of shape \(3, 2, 2\) found; a pair"),
-        (np.array([["1", "no"], ["2", "yes"]]), "x: <U3 found; .*a table such as a DataFrame"),
+        (np.array([["1", "no"], ["2", "yes"]]), "x: <U3 found; .*or a DataFrame"),
         (coo_array(X), r"coo_array of shape \(6, 2\) found; a pair"),
         ({"a": [1, 2], "y": [1]}, "the columns have different numbers of rows"),
         (pd.DataFrame({"a": [[1], [2]], "y": [0, 1]}), "column 'a' holds list"),
