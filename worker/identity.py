@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from dataclasses import dataclass, field
-from typing import NamedTuple, Self
+from typing import NamedTuple
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import FEATURES, PROTOCOL
@@ -16,12 +16,8 @@ class LastWork(NamedTuple):
     """What a worker reports of its last stream, so that a restarted server can tell how far θ had come."""
 
     version: int = 0
+    #: `Rollback.term` of the job's start on that stream.
     term: int = 0
-
-    @classmethod
-    def of(cls, work: pb.Work) -> Self:
-        """Return the values for `Join` after this work."""
-        return cls(work.version, work.assignments[0].term) if work.assignments else cls()
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +33,8 @@ class WorkerIdentity:
     acknowledge: bool = False
     #: The id of the job, if the worker is a user's program; otherwise empty.
     program: str = ""
+    #: Whether the worker is a program with `repeat=False`.
+    cannot_repeat: bool = False
     #: A random id for this process. The PID is not enough, because PIDs often collide across containers.
     instance: int = field(default_factory=lambda: int.from_bytes(os.urandom(8), "little"))
 
@@ -54,6 +52,7 @@ class WorkerIdentity:
             features=FEATURES,
             job_id=job_id,
             program=self.program,
+            cannot_repeat=self.cannot_repeat,
             bytes_per_s=bytes_per_s,
             processes=processes,
             platform=describe_platform(),

@@ -173,7 +173,7 @@ class WorkerSession:
             raise ProtocolError("the server sent parameters without a layout")
         if not work.last:
             return False
-        self._last_work = LastWork.of(work)
+        self._last_work = LastWork(work.version, self._last_work.term)
         if work.HasField("heartbeat_s"):
             self.runner.heartbeats.set_interval(work.heartbeat_s)
         if self._exchange is not None:
@@ -261,7 +261,7 @@ class WorkerSession:
         last_id = self._job_id
         computation = self._computation
         self._job_id = started.job_id
-        self._last_work = LastWork()
+        self._last_work = LastWork(term=started.rollback.term)
         self._last_reported_job_id = ""
         self._computation = self._exchange = self._deferred_error = None
         self.servers.start_job(started.job_id)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from paramserver.server.engine.engine import Engine
 from paramserver.server.partition.partition import Partition
+from paramserver.server.partition.worker_session import Session
 from paramserver.wire.errors import JobError, NotReady
+from paramserver.wire.job.program import key_that_drops_pushes, settings_of
 from paramserver.wire.job.schema import Job
 
 
@@ -22,6 +24,16 @@ def check_changes(job: Job, names: Collection[str], engine: Engine, partition: P
     for name in ("table_max_rows", "table_max_age"):
         if name in names and getattr(job.server, name):
             _check_table_limit(name, job, engine, partition)
+
+
+def check_workers(job: Job, sessions: Iterable[Session]) -> None:
+    """Raise `JobError` if the changed job would make a worker with `repeat=False` repeat or lose steps."""
+    for session in sessions:
+        if session.join.cannot_repeat and (name := key_that_drops_pushes(settings_of(job))):
+            raise JobError(
+                f"{name} cannot be set, because it drops late pushes, and worker {session.name} has repeat=False: "
+                "connect all workers without repeat=False first"
+            )
 
 
 def _why_rate_is_fixed(job: Job) -> str:

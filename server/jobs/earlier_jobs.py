@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from paramserver.server.controller.history import History
@@ -49,6 +50,16 @@ class EarlierJobs:
         if self._directory is not None:
             await asyncio.get_running_loop().run_in_executor(None, self._directory.remove_finished, job_id)
 
+    @asynccontextmanager
+    async def reusing_id(self, job_id: str) -> AsyncIterator[None]:
+        """Call `remove` for a job that the block submits. The result of a known job stays if the block fails."""
+        is_earlier = self._job_list.end_of(job_id) is not None
+        if not is_earlier:
+            await self.remove(job_id)
+        yield
+        if is_earlier:
+            await self.remove(job_id)
+
     def invalidate(self, job_id: str) -> None:
         """Evict a job's cached result, because its outcome is about to change."""
         self._results.pop(job_id, None)
@@ -73,6 +84,31 @@ class EarlierJobs:
                 return None
             parts.append(part)
         return local, parts
+
+    async def describe_remains(self, job_id: str) -> str:
+        """Describe the saved updates of an earlier job that has no `last_snapshot`; empty if no server has any.
+
+        Raises:
+            Unreachable: while a follower is missing.
+        """
+        directory = self._directory
+        record = self._job_list.get(job_id)
+        if directory is None or record is None or record.end is None:
+            return ""
+        local = await asyncio.to_thread(directory.read_finished, job_id)
+        results = await asyncio.to_thread(directory.results)
+        # A file with a damaged header is listed under its own name, and may belong to any job.
+        unknown = [files[-1] for name, files in results.items() if name == files[-1].name and record.steps]
+        if local is None and (damaged := results.get(job_id, unknown)):
+            return f"the snapshot {damaged[-1]} is damaged; nothing was deleted. Restore it from a backup"
+        self._followers.check()
+        parts = await asyncio.gather(*(remote.finished(job_id) for remote in self._followers.remotes))
+        if local is None and not directory.retention_by_job.get(job_id, False):
+            # The result has expired. The followers delete their parts when the next job starts.
+            return ""
+        versions = [0 if part is None else part.version for part in (local, *parts)]
+        ranges = [[(version, version)] if version else [] for version in versions]
+        return self._followers.describe_missing(job_id, ranges) if any(versions) else ""
 
     async def fetch_remote_snapshots(self, job_id: str, version: int) -> list[Snapshot]:
         """Copy the followers' last snapshots of an earlier job to this server's disk, so that the job can continue.

@@ -97,7 +97,7 @@ class JobList:
             record = self.get(current.job_id) or self.new_record(
                 current.job_id, current.job, Caller(current.submitted_by)
             )
-            self._put(_with_fields(record, waiting=(), end=None))
+            self._put(_with_fields(record, waiting=(), end=None, job_json=current.job.to_json()))
 
     def get(self, job_id: str) -> JobRecord | None:
         """Return the record of a job."""
@@ -287,6 +287,9 @@ class JobList:
         Raises:
             StateError: if they cannot be written.
         """
+        if (known := self.get(record.job_id)) is not None:
+            # The new settings, such as a greater length, count only once their snapshot is on disk.
+            record = _with_fields(record, job_json=known.job_json)
         self._files.write([*self._with_start(record, previous).values()])
 
     def note_start(self, record: JobRecord, previous: RunningJob | None) -> None:
@@ -295,10 +298,14 @@ class JobList:
         self._put(_with_fields(self._records[record.job_id], waiting=(), end=None, ended_at=0.0))
         self.current_id = record.job_id
         self._forget_oldest()
+        self.try_to_save()
+
+    def try_to_save(self) -> None:
+        """Replace what `prepare_start` has written with the outcome, whether the job has started or was refused."""
         try:
             self._files.write(self.records)
         except StateError as error:
-            # Only warn: after a restart, the job's snapshot shows that it has left the queue.
+            # Only warn: after a restart, the snapshots show which job is the current one.
             log.warning("the list of jobs is not saved: %s", error)
 
     def _forget_oldest(self) -> None:

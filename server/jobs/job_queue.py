@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import Protocol
 
@@ -19,6 +19,7 @@ from paramserver.server.jobs.job_list import Caller, JobList, log_end, log_event
 from paramserver.server.jobs.kinds import JobKinds
 from paramserver.server.jobs.programs.program_workers import ProgramWorkers
 from paramserver.server.jobs.quotas import Quotas
+from paramserver.server.storage.fresh_start import UnusableState
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import Busy, JobError, NotReady, ParamserverError, RequestError, StateError, Unreachable
@@ -40,6 +41,7 @@ class JobStarter(Protocol):
 
     controller: RunningJob | None
     lacks_state: bool
+    orphaned_job_message: str
     followers: Followers
     job_list: JobList
     earlier_jobs: EarlierJobs
@@ -48,8 +50,8 @@ class JobStarter(Protocol):
     persistence: Persistence
     programs: ProgramWorkers
 
-    def forget_job(self) -> None: ...
-
+    def check_available(self) -> None: ...
+    def without_lost_job(self) -> AbstractAsyncContextManager[None]: ...
     async def until_free(self) -> None: ...
     async def save_and_activate(
         self,
@@ -71,6 +73,8 @@ class JobQueue:
     same way, and neither needs its client any more.
 
     Invariants:
+        - A request that is refused changes nothing.
+        - A job with saved updates never starts again from its beginning.
         - A request is answered only when its effect is on disk, and repeating it changes nothing.
         - A job starts only once the previous job's final state is saved and clients have read its result.
     """
@@ -95,7 +99,7 @@ class JobQueue:
             Busy: if its key has too many waiting jobs, or has used up its disk quota.
             JobFailed: if the job has already ended and its parameters are gone. Training it again needs a new id.
             RequestError: if the job is invalid, or another one with its id is waiting or running.
-            StateError: if the job cannot be written to disk.
+            StateError: if the job cannot be written to disk, or would replace one that only the followers have.
             Unreachable: while a follower is missing.
         """
         manager = self._manager
@@ -105,11 +109,13 @@ class JobQueue:
             self._check_only_job(job_id, job)
             if await self._is_repeated(job_id, job):
                 return
+            if manager.orphaned_job_message:
+                raise StateError(f"the server takes no new job: {manager.orphaned_job_message}")
             manager.kinds.check_job(job)
             await self._yield_to_next_job(job_id)
             record = self._new_record(job_id, job, caller, name)
-            await manager.earlier_jobs.remove(job_id)
-            await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
+            async with manager.earlier_jobs.reusing_id(job_id):
+                await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
 
     def _check_owner(self, job_id: str, caller: Caller) -> None:
         if caller.sends_job:
@@ -163,25 +169,24 @@ class JobQueue:
 
         Raises:
             RequestError: if the job is shorter than the saved one or a different problem, or the snapshot does not fit.
+            UnusableState: if the servers cannot restore the job's updates, and the client has no snapshot.
             Busy, StateError, Unreachable: as `submit`.
         """
         manager = self._manager
         if job.is_script:
             await self.submit(job_id, job, caller, name)
             return True
-        if manager.lacks_state and (controller := self._current(job_id)) is not None and steps >= 0:
-            # A server has lost its part, so only the client's snapshot can help.
-            check_can_continue(controller.submitted, job)
-            if not uploaded_snapshots:
-                return False
-            _checked_continuation(uploaded_snapshots[0], job)
-            self._check_owner(job_id, caller)
-            # Without a job, the next attempt to lead the followers succeeds. This job then waits like any other.
-            manager.forget_job()
-            await manager.followers.wait_briefly()
         async with self._lock:
             self._check_owner(job_id, caller)
-            return await self._resume(job_id, job, caller, steps, uploaded_snapshots, name)
+            lost = self._current(job_id) if manager.lacks_state and steps >= 0 else None
+            if lost is not None:
+                # A server has lost its part, so only the client's snapshot can help.
+                check_can_continue(lost.submitted, job)
+                if not uploaded_snapshots:
+                    return False
+                _checked_continuation(uploaded_snapshots[0], job)
+            async with nullcontext() if lost is None else manager.without_lost_job():
+                return await self._resume(job_id, job, caller, steps, uploaded_snapshots, name)
 
     def _new_record(self, job_id: str, job: Job, caller: Caller, name: str) -> JobRecord:
         controller = self._manager.controller
@@ -207,15 +212,13 @@ class JobQueue:
         await self._yield_to_next_job(job_id)
         controller = self._current(job_id)
         is_waiting = self._job_list.is_waiting(job_id)
-        stored: list[Snapshot] = []
-        if controller is not None:
-            local: Snapshot | None = await manager.persistence.last_snapshot(controller)
-        elif is_waiting:
-            stored = await self._job_list.snapshots(job_id)
-            local = stored[0]
-        else:
-            earlier = await manager.earlier_jobs.last_snapshot(job_id)
-            local = None if earlier is None else earlier[0]
+        stored = await self._job_list.snapshots(job_id) if is_waiting else []
+        try:
+            local = stored[0] if stored else await self._last_snapshot(job_id, job)
+        except UnusableState:
+            if steps < 0:
+                raise
+            local = None
         if local is None and steps < 0:
             known = self._job_list.get(job_id)
             # The client submits the job next, unless it is a program that has trained. That one must stay ended.
@@ -250,6 +253,21 @@ class JobQueue:
             _log_start(record, initial_snapshot)
         return True
 
+    async def _last_snapshot(self, job_id: str, job: Job) -> Snapshot | None:
+        """Return this server's last state of the current job or an earlier one; None if nothing of it is left.
+
+        Raises:
+            UnusableState: if updates are left, but cannot be restored.
+        """
+        manager = self._manager
+        if (controller := self._current(job_id)) is not None:
+            return await manager.persistence.last_snapshot(controller)
+        if (earlier := await manager.earlier_jobs.last_snapshot(job_id)) is not None:
+            return earlier[0]
+        if reason := await manager.earlier_jobs.describe_remains(job_id):
+            raise UnusableState(job, reason)
+        return None
+
     def _is_known_as_done(self, job_id: str) -> bool:
         end = self._job_list.end_of(job_id)
         return end is not None and end.status == "done" and not self._job_list.is_waiting(job_id)
@@ -274,7 +292,9 @@ class JobQueue:
         """Start a job if the server is free; otherwise enqueue it."""
         manager = self._manager
         manager.kinds.check_job(initial_snapshot.current_job)
-        if not self._job_list.waiting:
+        # A job whose lost state a client replaces is still the current one, and keeps its turn.
+        keeps_turn = manager.controller is None and record.job_id == self._job_list.current_id
+        if keeps_turn or not self._job_list.waiting:
             # If a client takes long to fetch the last result, this job waits like any other.
             reasons_to_wait = () if self._current(record.job_id) else (Busy,)
             with suppress(*reasons_to_wait):
@@ -408,6 +428,7 @@ class JobQueue:
         self, controller: RunningJob, record: JobRecord, reason: str, caller: Caller, cause: Cause
     ) -> int:
         """End the running job for a caller who may do so, and return the version of its parameters."""
+        self._manager.check_available()
         log_event("job_stopped", record, "was stopped", caller)
         controller.feed(ev.StopRequested(_why_stopped(reason, caller, record), cause))
         await controller.inbox.until_handled()

@@ -81,6 +81,10 @@ class PartitionService(rpc.PartitionServiceServicer):
                     self._keys.replace(command.keys.keys)
                 elif command.HasField("begin"):
                     await self._follower.begin(command.begin)
+                elif command.HasField("commit"):
+                    await self._follower.commit()
+                elif command.HasField("abort"):
+                    await self._follower.abort()
                 elif command.HasField("discard"):
                     await self._follower.discard(command.discard.job_id)
                 else:

@@ -7,6 +7,15 @@ from pathlib import Path
 
 from paramserver.server.storage.wal_reader import acknowledged, segments
 from paramserver.wire.errors import StateError
+from paramserver.wire.job.schema import Job
+
+
+class UnusableState(StateError):
+    """A job has saved updates that cannot be restored. It may continue from a client's copy, but never start again."""
+
+    def __init__(self, job: Job, reason: str) -> None:
+        place = "run directory" if job.program is None else "name"
+        super().__init__(f"the job cannot continue: {reason}. To train from the beginning, choose a new {place}")
 
 
 def check_fresh_start(folder: Path, tag: str, damaged: Mapping[Path, str]) -> None:

@@ -15,7 +15,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.wire.errors import JobError, NotReady, ParamserverError, StateError
+from paramserver.wire.errors import JobError, NotReady, ParamserverError, StateError, Unreachable
 from paramserver.wire.job.schema import Job
 
 log = logging.getLogger(__name__)
@@ -59,6 +59,8 @@ class Checkpointer:
         self._became_due = False
         #: `save_last` has closed the inbox between two events, so the state can be copied at any time.
         self._has_closed_inbox = False
+        #: Another job is about to replace this one, so a snapshot could overwrite that job's first.
+        self._is_paused = False
         self._directory = directory
         #: The newest version of θ that every server can restore.
         self._common_version = common_version
@@ -86,6 +88,8 @@ class Checkpointer:
 
     def save_if_due(self) -> None:
         """Take a snapshot if the job has reached a milestone or has new settings."""
+        if self._is_paused:
+            return
         phase = self._controller.engine.phase
         job = self._controller.job
         if (phase != self._phase and self._has_parameters) or job is not self._job:
@@ -99,12 +103,15 @@ class Checkpointer:
         Raises:
             NotReady: if there are no parameters yet.
             StateError: if it cannot be written.
+            Unreachable: after `save_and_pause`.
         """
         if not self._has_parameters:
             raise NotReady(f"the job is in its {self._controller.engine.phase} phase: there is nothing to save")
         # Snapshots are taken one at a time, because each holds a copy of θ.
         async with self._manual_save_lock:
             await self.until_idle()
+            if self._is_paused:
+                raise Unreachable("the server is starting a job")
             try:
                 return await asyncio.shield(self._start_snapshot())
             except Exception as error:
@@ -148,6 +155,7 @@ class Checkpointer:
             StateError: if the state cannot be saved, because the job's result would be lost.
         """
         await self._pause()
+        self._is_paused = True
         self._log_unsaved()
         if self._is_due():
             raise StateError(
@@ -169,7 +177,9 @@ class Checkpointer:
 
     def resume(self) -> None:
         """Continue after `save_and_pause`."""
+        self._is_paused = False
         self._timer = self._start_timer()
+        self.save_if_due()
         if self._wal is not None and self._wal.error:
             self._request()
 
@@ -234,7 +244,7 @@ class Checkpointer:
             self._timer = self._start_timer()
 
     def _request(self) -> None:
-        if self._requested is None:
+        if self._requested is None and not self._is_paused:
             delay_s = RETRY_INTERVAL_S if self._wal is not None and self._wal.error else 0.0
             self._requested = asyncio.get_running_loop().call_later(delay_s, self._on_request)
 
@@ -292,7 +302,9 @@ class Checkpointer:
                 raise StateError(f"a follower could not write it: {error}")
         loop = asyncio.get_running_loop()
         async with self.completing:
-            saved = await loop.run_in_executor(self._thread, self._directory.save, snapshot, self._common_version)
+            saved = await loop.run_in_executor(self._thread, self._directory.save, snapshot)
+        for remote in self._remotes:
+            remote.confirm(snapshot.version)
         self._common_version = None if snapshot.engine is None else snapshot.version
         # With followers, omit the hash, because it covers only this server's partition of θ.
         return saved._replace(theta_sha256="") if answers else saved

@@ -28,7 +28,7 @@ from paramserver.pull_push.forks import allow_forks
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, RequestError
-from paramserver.wire.job.program import layout_of, program_job, settings_of, tables_of
+from paramserver.wire.job.program import key_that_drops_pushes, layout_of, program_job, settings_of, tables_of
 from paramserver.wire.job.schema import KEYS, Job
 from paramserver.wire.job.setting import OPERATION
 from paramserver.wire.limits import MAX_ENTRIES
@@ -133,7 +133,7 @@ def connect(
             job = program_job(shapes, tables, workers, rank is not None, settings, len(calls.addresses))
             job_id, job = _open(calls, name, job, finished_ok)
             initial_theta = dict(sorted(dense.items())) | rows
-        session = SessionThread(address, job, _identity(job_id, job, rank), initial_theta, timeout_s)
+        session = SessionThread(address, job, _identity(job_id, job, rank, repeat), initial_theta, timeout_s)
         on_error.callback(session.close)
         connection = Connection(calls, session, name, job_id, job, rank, dense, repeat)
         on_error.pop_all()
@@ -148,9 +148,8 @@ def _check_steps_count_once(rank: int | None, settings: Mapping[str, Any]) -> No
             "repeat=False cannot be combined with rank=None, because any worker may then have to repeat another "
             "worker's step: give each worker its own rank"
         )
-    for name in ("max_delay", "backup_workers"):
-        if settings.get(name):
-            raise RequestError(f"repeat=False cannot be combined with {name}, which drops late pushes: leave one out")
+    if name := key_that_drops_pushes(settings):
+        raise RequestError(f"repeat=False cannot be combined with {name}, which drops late pushes: leave one out")
 
 
 def _open(calls: Calls, name: str, requested: Job, finished_ok: bool) -> tuple[str, Job]:
@@ -188,14 +187,15 @@ def _join_by_name(
     return job_id, job
 
 
-def _identity(job_id: str, job: Job, rank: int | None) -> WorkerIdentity:
+def _identity(job_id: str, job: Job, rank: int | None, repeat: bool) -> WorkerIdentity:
     # Skip acknowledgements in sync mode, where the next step already confirms a push.
     acknowledge = job.train.mode != "sync"
     if rank is None:
         return WorkerIdentity(new_name(), acknowledge=acknowledge, program=job_id)
     # Add a random suffix: followers identify workers by name, so a second process with this rank would otherwise
     # replace the first.
-    return WorkerIdentity(f"rank-{rank}-{secrets.token_hex(3)}", (rank,), acknowledge=acknowledge, program=job_id)
+    name = f"rank-{rank}-{secrets.token_hex(3)}"
+    return WorkerIdentity(name, (rank,), acknowledge=acknowledge, program=job_id, cannot_repeat=not repeat)
 
 
 def _dtype_name(dtype: Any) -> str:

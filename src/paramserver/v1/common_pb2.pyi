@@ -297,11 +297,13 @@ class Selection(_message.Message):
     def __init__(self, dense: bool = ..., keys: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class Rollback(_message.Message):
-    __slots__ = ("from_version", "to_version", "term")
+    __slots__ = ("from_version", "to_version", "term", "lost_before_term")
     FROM_VERSION_FIELD_NUMBER: _ClassVar[int]
     TO_VERSION_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
+    LOST_BEFORE_TERM_FIELD_NUMBER: _ClassVar[int]
     from_version: int
     to_version: int
     term: int
-    def __init__(self, from_version: _Optional[int] = ..., to_version: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
+    lost_before_term: int
+    def __init__(self, from_version: _Optional[int] = ..., to_version: _Optional[int] = ..., term: _Optional[int] = ..., lost_before_term: _Optional[int] = ...) -> None: ...

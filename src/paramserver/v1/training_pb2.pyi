@@ -95,7 +95,7 @@ class ProbeResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("protocol", "worker", "host", "pid", "accepts", "site", "instance", "acknowledge", "bytes_per_s", "processes", "loop", "program", "partition", "partitions", "features", "job_id", "read_shards", "reading_s", "version", "term", "platform")
+    __slots__ = ("protocol", "worker", "host", "pid", "accepts", "site", "instance", "acknowledge", "bytes_per_s", "processes", "loop", "program", "partition", "partitions", "features", "job_id", "read_shards", "reading_s", "version", "term", "cannot_repeat", "platform")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
@@ -116,6 +116,7 @@ class Join(_message.Message):
     READING_S_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
+    CANNOT_REPEAT_FIELD_NUMBER: _ClassVar[int]
     PLATFORM_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     worker: str
@@ -137,8 +138,9 @@ class Join(_message.Message):
     reading_s: float
     version: int
     term: int
+    cannot_repeat: bool
     platform: _common_pb2.Platform
-    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., accepts: _Optional[_Iterable[int]] = ..., site: _Optional[str] = ..., instance: _Optional[int] = ..., acknowledge: bool = ..., bytes_per_s: _Optional[float] = ..., processes: _Optional[int] = ..., loop: _Optional[_Union[_script_pb2.Loop, _Mapping]] = ..., program: _Optional[str] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., read_shards: _Optional[_Iterable[int]] = ..., reading_s: _Optional[float] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., platform: _Optional[_Union[_common_pb2.Platform, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., accepts: _Optional[_Iterable[int]] = ..., site: _Optional[str] = ..., instance: _Optional[int] = ..., acknowledge: bool = ..., bytes_per_s: _Optional[float] = ..., processes: _Optional[int] = ..., loop: _Optional[_Union[_script_pb2.Loop, _Mapping]] = ..., program: _Optional[str] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., read_shards: _Optional[_Iterable[int]] = ..., reading_s: _Optional[float] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., cannot_repeat: bool = ..., platform: _Optional[_Union[_common_pb2.Platform, _Mapping]] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("protocol", "chunk_bytes", "memory_secret", "port", "token", "cluster")

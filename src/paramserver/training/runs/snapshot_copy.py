@@ -248,3 +248,5 @@ def _save(state: Path, snapshots: list[Snapshot]) -> None:
                 # Called to load the versions that the files hold.
                 directory.restorable_ranges()
             directory.save(snapshot, common)
+        for directory in directories:
+            directory.confirm()

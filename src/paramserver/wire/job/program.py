@@ -130,3 +130,8 @@ def why_invalid_push(job: Job, samples: int, has_loss: bool) -> str:
         setting = "the optimizer lbfgs" if job.optimizer.uses_line_search else "target_loss"
         return f"{setting} needs the loss: send it with each push"
     return ""
+
+
+def key_that_drops_pushes(settings: Mapping[str, Any]) -> str:
+    """Return a setting with which late pushes do not count, so that it rules out `repeat=False`; empty if none."""
+    return next((name for name in ("max_delay", "backup_workers") if settings.get(name)), "")
