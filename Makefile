@@ -87,8 +87,8 @@ test-all: $(call with,test lint notebooks browser frameworks) ## all tests that 
 
 SEEDS ?= 10000
 FIRST ?= 0
-simulate: $(call with,test) ## simulate training under faults: SEEDS=10000 from FIRST=0, or SEED=7 with its trace
-	@$(BIN)/python -m tests.simulation $(if $(SEED),--seed $(SEED),--seeds $(SEEDS) --first $(FIRST))
+simulate: $(call with,test) ## simulate training under faults: SEEDS=10000 from FIRST=0, or SEED=7 with its trace; FOCUS=NAME or each
+	@$(BIN)/python -m tests.simulation $(if $(SEED),--seed $(SEED),--seeds $(SEEDS) --first $(FIRST)) $(FOCUS:%=--focus %)
 
 wheel: $(call with,wheel) ## build the source archive and its wheel in dist/, and train with the wheel in a new environment
 	rm -rf dist

@@ -20,7 +20,7 @@ from paramserver.snapshots.snapshot import Snapshot, versions_compatible
 from paramserver.snapshots.transfer import chunks, in_thread
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
-from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError, status_code
+from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError, Unreachable, status_code
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.framing import Data
@@ -154,7 +154,8 @@ class PartitionService(rpc.PartitionServiceServicer):
             return snapshot if request.capture.snapshot else saved_part(snapshot, self._follower.place, request.capture)
         runner = self._follower.runner
         if runner is None or (copied := await runner.read_capture(request.number)) is None:
-            raise NotReady(f"there is no capture {request.number} of θ here any more")
+            # The servers have reconnected or begun another job meanwhile. This error makes the client read θ again.
+            raise Unreachable(f"there is no capture {request.number} of θ here any more")
         return copied
 
     async def _send_heartbeats(self) -> None:

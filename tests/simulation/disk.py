@@ -8,11 +8,14 @@ call of the code under test. Its operations after that moment are undone. `Path`
 from __future__ import annotations
 
 import errno
+import fnmatch
+import json
 import os
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import PurePosixPath
 from random import Random
-from types import TracebackType
+from types import SimpleNamespace, TracebackType
 from typing import NamedTuple, Self
 
 from tests.simulation.loop import Process
@@ -22,7 +25,7 @@ class Operation(NamedTuple):
     """One change of the disk, and the time at which it takes effect."""
 
     at: float
-    #: create, write, overwrite, truncate, fsync (of a file), mkdir, rename, unlink, sync (of a directory).
+    #: create (or link), write, overwrite, truncate, fsync (of a file), mkdir, rename, unlink, sync (of a directory).
     kind: str
     #: The directory and the name in it. Empty if the operation affects only the content of a file.
     place: tuple[str, str]
@@ -132,8 +135,12 @@ class Disk:
         return self._last_descriptor
 
     def process_died(self, at: float) -> None:
-        """Undo the operations after the process died. Earlier ones survive, synced or not."""
-        self._settle([op for op in self._operations if op.at <= at])
+        """Undo the operations after the process died. Earlier ones stay visible, but may still be unsynced."""
+        done = [op for op in self._operations if op.at <= at]
+        self._settle([])
+        self._operations = done
+        for operation in done:
+            self.content.apply(operation)
 
     def power_lost(self, at: float, rng: Random) -> None:
         """Keep everything that was synced, and a random part of the rest."""
@@ -167,10 +174,10 @@ class Disk:
 
     def flip(self, inode: int, rng: Random) -> None:
         """Flip a bit of a file while no process runs."""
-        data = bytearray(self._base.files[inode])
+        data = bytearray(self.content.files[inode])
         data[int(rng.random() * len(data))] ^= 1 << int(rng.random() * 8)
-        self._base.files[inode] = bytes(data)
-        self.content = self._base.copy()
+        self._base.files[inode] = self.content.files[inode] = bytes(data)
+        self._operations = [op for op in self._operations if op.inode != inode or op.kind == "create"]
 
     def _settle(self, operations: list[Operation]) -> None:
         for operation in operations:
@@ -259,7 +266,7 @@ class Path(PurePosixPath):
         return iter([self / name for name in self.disk.content.directories[str(self)]])
 
     def glob(self, pattern: str) -> Iterator[Self]:
-        return (path for path in (self.iterdir() if self.exists() else ()) if path.match(pattern))
+        return (self / name for name in fnmatch.filter(self.disk.content.directories.get(str(self), ()), pattern))
 
     def open(self, mode: str = "r", buffering: int = -1) -> File:  # noqa: ARG002 (pathlib's)
         file = self.disk.open(str(self), write="w" in mode)
@@ -271,8 +278,7 @@ class Path(PurePosixPath):
         return os.stat_result((0o100600, 0, 0, 1, 0, 0, size, 0, 0, 0))
 
     def read_bytes(self) -> bytes:
-        directory, name = _split(str(self))
-        return self.disk.content.files[self.disk.content.directories[directory][name]]
+        return self.disk.content.files[self._inode()]
 
     def rename(self, target: Path) -> Path:
         directory, name = _split(str(self))
@@ -280,9 +286,16 @@ class Path(PurePosixPath):
         self.disk.do("rename", (directory, name), to=target.name)
         return target
 
-    def hardlink_to(self, target: Path) -> None:  # noqa: ARG002
-        """Some file systems have no links."""
-        raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
+    def hardlink_to(self, target: Path) -> None:
+        if self.exists():
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
+        self.disk.do("create", _split(str(self)), target._inode())
+
+    def _inode(self) -> int:
+        if not self.exists():
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+        directory, name = _split(str(self))
+        return self.disk.content.directories[directory][name]
 
     def unlink(self, missing_ok: bool = False) -> None:
         if not self.exists():
@@ -348,6 +361,18 @@ class Flock:
         if path in disk.locks:
             raise BlockingIOError(errno.EWOULDBLOCK, os.strerror(errno.EWOULDBLOCK))
         disk.locks[path] = Process.current
+
+
+def metadata_of(content: bytes) -> dict[str, str]:
+    """Return the metadata in the bytes of a safetensors file."""
+    metadata: dict[str, str] = json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])["__metadata__"]
+    return metadata
+
+
+@contextmanager
+def safe_open(path: Path, _framework: str) -> Iterator[SimpleNamespace]:
+    """Imitate `safetensors.safe_open`, for the metadata only."""
+    yield SimpleNamespace(metadata=lambda: metadata_of(path.read_bytes()))
 
 
 def _disk() -> Disk:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 from collections.abc import AsyncIterator, Callable
 from random import Random
 from typing import Any, Protocol
@@ -23,7 +22,6 @@ from paramserver.wire.tensors.partitions import Place
 from tests.simulation.disk import Disk, Path
 from tests.simulation.loop import Clock, Process
 from tests.simulation.network import ACKNOWLEDGED_TAG, WORK_TAG, Context, Listener, Network
-from tests.simulation.oracle import Violation
 
 STATE = "/var/lib/state"
 
@@ -38,7 +36,10 @@ class Observer(Protocol):
         """Write a line of the trace."""
 
     def server_started(self, host: Host) -> None:
-        """Check a server that has just started."""
+        """A server has just started."""
+
+    def state_is_unusable(self, reason: str) -> None:
+        """End the run, because a person would have to repair the state."""
 
     def server_died(self, host: Host) -> None:
         """A server has just been killed."""
@@ -60,15 +61,12 @@ class Host:
         self._world, self._rng, self._delay = world, rng, delay
         self.number, self._count = number, count
         self.name = name_of(number, count)
-        self.disk = Disk(delay, self._disk_fault)
+        self.disk = Disk(delay, lambda kind: 0 if self.disk_fault is None else self.disk_fault(kind))
         self.disk.watch = self._disk_moved
-        self.disk_fails = False
-        #: If the disk has failed, acknowledged data may be missing. The server has reported that.
-        self.disk_failed_since_boot = False
-        #: A bit of the newest snapshot flips when the server dies next.
-        self.corrupts_snapshot = False
-        #: Kills the server at a later disk operation: (operations left, whether the power is cut too).
-        self.trap: tuple[int, bool] | None = None
+        #: Returns the error number with which a kind of disk operation fails, or 0. None while the disk works.
+        self.disk_fault: Callable[[str], int] | None = None
+        #: Runs an action at a later disk operation: (operations left, action).
+        self.trap: tuple[int, Callable[[], None]] | None = None
         self.process: Process | None = None
         self.jobs: JobManager | Follower | None = None
         self._leading: asyncio.Task[None] | None = None
@@ -103,18 +101,16 @@ class Host:
             directory = StateDirectory(Path(STATE))
             jobs = make_job_manager(Place(self.number, self._count), [] if self.number else peers, directory)
         except StateError as error:
-            if not self.disk_fails and not self.disk_failed_since_boot:
-                raise Violation(f"{self.name} does not start: {error}") from None
+            if self.disk_fault is None:
+                self._world.state_is_unusable(f"{self.name} does not start: {error}")
             self._world.tell(f"{self.name} does not start: {error}")
             self.kill(power=False)
             self.start_in(0.5)
             return
-        self.disk_failed_since_boot = False
         self.jobs = jobs
         self._world.network.listeners[self.name] = self._listener(process, jobs)
         if isinstance(jobs, JobManager):
-            self._leading = asyncio.create_task(jobs.lead())
-            self._leading.add_done_callback(_note_failure(process))
+            self._leading = process.start(jobs.lead())
         self._world.server_started(self)
 
     def _listener(self, process: Process, jobs: JobManager | Follower) -> Listener:
@@ -173,25 +169,24 @@ class Host:
             self.disk.process_died(now)
         self._world.server_died(self)
 
-    def flip_newest(self) -> bool:
-        """Flip a bit of the newest snapshot if an older one has parameters. Return whether a bit was flipped."""
+    def snapshots(self) -> list[int]:
+        """Return the inodes of the last job's snapshots that have parameters, the oldest first."""
         entries = self.disk.content.directories.get(STATE, {})
-        files = sorted(name for name in entries if name.endswith(".safetensors"))
-        if len(files) < 2 or files[-1].split("-")[1] != files[-2].split("-")[1]:
-            return False
-        if b'"theta/' not in self.disk.content.files[entries[files[-2]]]:
-            # The server would rightly refuse to start.
-            return False
-        self.corrupts_snapshot = False
-        self._world.tell(f"{files[-1]} of {self.name} rots")
-        self.disk.flip(entries[files[-1]], self._rng)
-        return True
+        names = sorted(name for name in entries if name.endswith(".safetensors"))
+        inodes = [entries[name] for name in names if name.split("-")[1] == names[-1].split("-")[1]]
+        return [inode for inode in inodes if b'"theta/' in self.disk.content.files[inode]]
 
-    def end(self) -> None:
-        """Shut the server down as on SIGTERM, and restart it."""
-        if self.process is not None and self.jobs is not None and not self.process.stopped and not self._is_ending:
-            self._is_ending = True
-            self.process.start(self._terminate(self.process, self.jobs))
+    def is_archived(self, inode: int) -> bool:
+        """Return whether a snapshot is kept as the result of a job."""
+        return inode in self.disk.content.directories.get(f"{STATE}/finished", {}).values()
+
+    def end(self) -> bool:
+        """Shut the server down as on SIGTERM, and restart it. Return False if it is not running."""
+        if self.process is None or self.jobs is None or self.process.stopped or self._is_ending:
+            return False
+        self._is_ending = True
+        self.process.start(self._terminate(self.process, self.jobs))
+        return True
 
     async def _terminate(self, process: Process, jobs: JobManager | Follower) -> None:
         """What the server process does on SIGTERM, see `paramserver.server.app`."""
@@ -211,44 +206,29 @@ class Host:
                 await self._leading
         self._world.tell(f"{self.name} has ended")
         # It exits once it has nothing more to do.
-        self._world.clock.at(self._world.clock.now, None, lambda: self._exit(process))
+        self._world.clock.at(process.io_time, None, lambda: self._exit(process))
 
     def _exit(self, process: Process) -> None:
         if self.process is process:
             self.kill(power=False)
             self.start_in(0.3)
 
-    def _disk_fault(self, kind: str) -> int:
-        if not self.disk_fails or self._rng.random() < 0.6:
-            return 0
-        self.disk_failed_since_boot = True
-        return errno.EIO if kind in ("fsync", "sync", "rename", "unlink") else errno.ENOSPC
-
     def _disk_moved(self, at: float, _kind: str) -> None:
         if self.trap is None:
             return
-        left, power = self.trap
-        self.trap = (left - 1, power) if left else None
+        left, action = self.trap
+        self.trap = (left - 1, action) if left else None
         if not left:
             process = self.process
 
-            def die() -> None:
+            def act() -> None:
                 if self.process is process:
-                    self.kill(power)
-                    self.start_in(0.1)
+                    action()
 
-            # Die before the next operation.
-            self._world.clock.at(at, None, die)
+            # Act before the next operation.
+            self._world.clock.at(at, None, act)
 
 
 def name_of(number: int, count: int) -> str:
     """Return the name of a server, which is also its address."""
     return "server" if count == 1 else f"server {number}"
-
-
-def _note_failure(process: Process) -> Callable[[asyncio.Task[None]], None]:
-    def look(task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and task.exception() is not None:
-            process.errors.append(f"leads no more: {task.exception()!r}")
-
-    return look

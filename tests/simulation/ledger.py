@@ -41,7 +41,7 @@ def options_of(job: Job) -> Mapping[str, Any]:
     """Return the options of a job's ledger. A program's job has no options, so its seed holds the job's number."""
     if job.program is None:
         return job.task.options
-    steps = job.train.steps or most_steps(job.train.updates or 0)
+    steps = (job.program.tensors["ledger"][0] // job.server.servers - CHAIN) // (3 * job.data.shards)
     return {"number": job.train.seed, "steps": steps, "in_one": True, "rows": bool(job.program.tables)}
 
 
@@ -57,7 +57,7 @@ class Shape:
         options = options_of(job)
         self.number = int(options["number"])
         self.shards = job.data.shards
-        #: The most steps that a shard can take.
+        #: The most steps that a shard can take, even after the job was extended.
         self.steps = int(options["steps"])
         #: The number of updates of a job whose shards share its steps; otherwise 0.
         self.updates = job.train.updates or job.train.weighted * (job.train.steps or 0) * self.shards
@@ -75,9 +75,9 @@ class Shape:
             else [(f"{part} {t.name}", t.shape) for part in range(self.parts) for t in self._ledger.tensors]
         )
         self.layout = Layout(whole, "float64")
-        # The oracle follows steps without data only if the mode never changes, as with momentum or `updates`.
-        keeps_mode = self.momentum > 0 or (self.updates and not job.train.weighted)
-        self._has_gaps = job.program is not None and keeps_mode and self.shards > 1
+        # The oracle follows steps without data only with `updates`, or in rounds without backups, as with momentum.
+        allows_gaps = self.momentum > 0 or (self.updates and not job.train.weighted)
+        self._has_gaps = job.program is not None and allows_gaps and self.shards > 1
 
     def has_data(self, shard: int, step: int) -> bool:
         """Return whether a step has a gradient. Otherwise its program pushes None."""

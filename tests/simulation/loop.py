@@ -92,7 +92,7 @@ class Process:
         try:
             action()
             ready = self.loop.ready
-            while ready:
+            while ready and self.alive:
                 handle = ready.popleft()
                 if not handle._cancelled:
                     handle.run()
@@ -104,7 +104,6 @@ class Process:
     def kill(self) -> None:
         """Kill the process between two callbacks, as `kill -9` does."""
         self.alive = False
-        self.loop.ready.clear()
         for action in self.on_death:
             action()
 
@@ -120,10 +119,15 @@ class Process:
         self.backlog.clear()
 
     def start(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Start a task, to be called from outside of the process."""
+        """Start a task, to be called from outside of the process. Its exception is added to `errors`."""
         task = self.loop.create_task(coroutine)
+        task.add_done_callback(self._note_failure)
         self.wake()
         return task
+
+    def _note_failure(self, task: asyncio.Task[Any]) -> None:
+        if not task.cancelled() and task.exception() is not None:
+            self.errors.append(repr(task.exception()))
 
     def wake(self) -> None:
         """Schedule the ready callbacks of the event loop."""
@@ -167,16 +171,14 @@ class Process:
         return self.io_time if self._is_in_thread else None
 
     def clean_up(self) -> None:
-        """Silently clean up what is left after the simulation has ended."""
+        """Cancel the remaining tasks, and let them unwind. Call this only after the run has its verdict."""
+        self.alive = True
+        # A task may wait again while it handles its cancellation.
+        while pending := [task for task in self.loop.tasks if not task.done()]:
+            for task in pending:
+                task.cancel()
+            self.run(lambda: None)
         self.alive = False
-        events._set_running_loop(self.loop)
-        try:
-            for task in self.loop.tasks:
-                if not task.done():
-                    task._log_destroy_pending = False  # type: ignore[attr-defined]
-                    task.get_coro().close()  # type: ignore[union-attr]
-        finally:
-            events._set_running_loop(None)
         self.loop.tasks.clear()
 
 
@@ -228,8 +230,7 @@ class Loop(asyncio.AbstractEventLoop):
 
     def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> Any:
         handle = Handle(self, callback, args, context)
-        if self._process.alive:
-            self.ready.append(handle)
+        self.ready.append(handle)
         return handle
 
     def call_soon_threadsafe(self, callback: Any, *args: Any, context: Context | None = None) -> Any:

@@ -168,9 +168,7 @@ async def _serve(listener: Listener, serve: Callable[[Listener, Context], Awaita
     except Exception as error:
         # gRPC reports an uncaught error as UNKNOWN. Our services must never cause one.
         status = grpc.StatusCode.UNKNOWN
-        if Process.current is None:
-            # The simulation is being cleaned up.
-            return
+        assert Process.current is not None
         Process.current.errors.append(f"uncaught in a service: {error!r}")
     context.finish(status, "")
 
@@ -295,6 +293,10 @@ class Channel:
                 self._target.arrive(item)
 
         self._network.clock.at(when, self._target.process, arrive)
+
+    def stall(self, seconds: float) -> None:
+        """Let no further message arrive for a while."""
+        self._last = max(self._last, self._network.clock.now + seconds)
 
     def flush(self) -> None:
         """Send what was held back."""

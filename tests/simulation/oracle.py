@@ -22,14 +22,27 @@ class Violation(AssertionError):
 
 
 class Undecided(Exception):
-    """After snapshots were corrupted, the servers have no common version. The job waits for a person to decide."""
+    """More snapshots were damaged than a job is promised to survive, and it waits for a person to decide."""
+
+
+class Policy(NamedTuple):
+    """The settings that the simulated users change with `set`."""
+
+    backup_workers: int
+    staleness: int
+    max_delay: int
+
+    @classmethod
+    def of(cls, train: TrainSection) -> Policy:
+        """Return the policy of a job."""
+        return cls(train.backup_workers, train.staleness, train.max_delay)
 
 
 @dataclass
 class Switch:
-    """A requested policy switch."""
+    """A requested change of the policy."""
 
-    train: TrainSection
+    policy: Policy
     asked_at: float
     answered_at: float = math.inf
 
@@ -115,11 +128,23 @@ class Oracle:
         self.logged_version = 0
         self.promised_end: tuple[str, int] | None = None
         #: The switches that may be the last one. An unanswered switch may still take effect later.
-        self._switches = [Switch(job.train, -math.inf, -math.inf)]
+        self._switches = [Switch(Policy.of(job.train), -math.inf, -math.inf)]
         #: Whether an older snapshot was restored. If so, any earlier policy may be in force.
         self.corrupted = False
         #: Acknowledgements up to this version may have been sent before the corruption.
         self._corrupted_version = -1
+        #: When the server last agreed to resume or extend the job.
+        self.continued_at = -math.inf
+        #: How often steps were undone, and the steps of each shard that the coordinator has applied.
+        self.rollbacks = 0
+        self._applied = [0] * self.shape.shards
+        #: The parts of θ from which programs have computed, by (shard, step, worker, part, version).
+        self.pulled: dict[tuple[int, ...], Array] = {}
+
+    def note_applied(self, steps: list[int]) -> None:
+        """Record how many steps of each shard θ includes now."""
+        self.rollbacks += any(new < old for new, old in zip(steps, self._applied, strict=True))
+        self._applied = steps
 
     def version_with(self, shard: int, step: int) -> int:
         """Return the version that applied a gradient which the server has acknowledged."""
@@ -160,37 +185,43 @@ class Oracle:
         if not set.intersection(*origins):
             raise self._broken(f"a client was given a version {version} that was never one: {origins}")
 
-    def switching(self, train: TrainSection, now: float) -> None:
-        """Record that a policy switch was requested."""
-        self.undisturbed = False
-        self._most_backups = max(self._most_backups, train.backup_workers if train.mode == "sync" else 0)
-        self._most_staleness = max(self._most_staleness, train.staleness)
-        self._switches.append(Switch(train, now))
+    def switching(self, policy: Policy, now: float) -> Switch:
+        """Record that a change of the policy was requested."""
+        self.undisturbed &= not policy.backup_workers
+        self._most_backups = max(self._most_backups, policy.backup_workers)
+        self._most_staleness = max(self._most_staleness, policy.staleness)
+        self._switches.append(Switch(policy, now))
+        return self._switches[-1]
 
-    def switched(self, train: TrainSection, now: float) -> None:
-        """Record that the server has confirmed a policy switch."""
-        switch = next(s for s in self._switches if s.train == train and s.answered_at == math.inf)
+    def switched(self, switch: Switch, now: float) -> None:
+        """Record that the server has confirmed a change of the policy."""
         switch.answered_at = now
         # Switches that were answered before this one was requested no longer apply.
         self._switches = [s for s in self._switches if s.answered_at >= switch.asked_at]
 
-    @property
-    def policies(self) -> list[TrainSection]:
-        """The policies that may be in force."""
-        return [switch.train for switch in self._switches]
+    def check_policy(self, train: TrainSection) -> None:
+        """Check that a server has one of the policies that may be in force."""
+        policies = [switch.policy for switch in self._switches]
+        if Policy.of(train) not in policies and not self.corrupted:
+            raise self._broken(f"the policy is {Policy.of(train)}, promised was one of {policies}")
 
     def promise_version(self, version: int) -> None:
         """Record that this version must survive a crash."""
         if self.survives and version > self._corrupted_version:
             self.promised_version = max(self.promised_version, version)
 
-    def promise_end(self, status: str, version: int) -> None:
-        """Record that the job has ended and must stay ended."""
-        if version > self._corrupted_version:
+    def promise_end(self, status: str, version: int, asked_at: float) -> None:
+        """Record that the job must stay ended, unless its user has asked to continue it since `asked_at`."""
+        if self.survives and version > self._corrupted_version and asked_at >= self.continued_at:
             self.promised_end = status, version
         self.promise_version(version)
 
-    def program_ended(self, status: str, clocks: tuple[int, ...]) -> None:
+    def continuing(self) -> None:
+        """Record that the user asks to continue the job. Set `continued_at` once the server has agreed."""
+        self.promised_end = None
+        self.continued_at = math.inf
+
+    def program_ended(self, status: str, clocks: tuple[int, ...], asked_at: float) -> None:
         """Record that a program was told that its result, which has these clocks, is saved."""
         if not self.survives or self.corrupted:
             return
@@ -199,11 +230,11 @@ class Oracle:
             clocks = tuple(n - (n > 0 and not self.shape.has_data(shard, n - 1)) for shard, n in enumerate(clocks))
         if clocks not in self.parts[0].clocks:
             raise self._broken(f"a program was told of a result with the clocks {clocks}, which the server lacks")
-        self.promise_end(status, self.parts[0].clocks.index(clocks))
+        self.promise_end(status, self.parts[0].clocks.index(clocks), asked_at)
 
-    def disk_corrupted(self) -> None:
-        """Weaken the guarantees: the restored θ must only be correct, and no older than necessary."""
-        self.promised_version, self.promised_end = 0, None
+    def disk_corrupted(self, intact_version: int) -> None:
+        """Weaken the guarantees: the restored θ must only be correct, and no older than the snapshot that is left."""
+        self.promised_version, self.promised_end = min(self.promised_version, intact_version), None
         self.corrupted = True
         self._corrupted_version = max(len(part.thetas) for part in self.parts) - 1
 
@@ -227,13 +258,12 @@ class Oracle:
         part.forget_after(0)
 
     def restored(self, number: int, version: int, theta: Array) -> None:
-        """Check a part of θ that a server has read or replayed in a restart or rollback."""
+        """Check a part of θ that a server has read or replayed for a restart, a rollback or a request."""
         part = self.parts[number]
         if not self.survives:
             raise self._broken("a job that was not to be kept came back")
         if version >= len(part.thetas) or theta.tobytes() != part.thetas[version].tobytes():
             raise self._broken(f"part {number} came back with a θ that version {version} never was")
-        part.version = version
 
     def started(self, version: int) -> None:
         """Continue from the version that all servers have restored."""
@@ -337,7 +367,9 @@ class Oracle:
             if not shape.has_data(shard, step):
                 continue
             at, by = -int(told["at"][shard, step]) - 1, -int(told["by"][shard, step])
-            if not 0 <= at < version:
+            # A program keeps its θ when it reconnects in the middle of a step, even if a crash has undone that version.
+            pulled = self.pulled.get((shard, step, by, number, at)) if self.rollbacks else None
+            if not 0 <= at < version and pulled is None:
                 raise self._broken(f"(shard {shard}, step {step}) in version {version} was computed at version {at}")
             delay = version - 1 - at
             if (train.mode == "sync" and delay) or 0 < train.max_delay < delay:
@@ -351,7 +383,7 @@ class Oracle:
                 )
             found.by.append(by)
             found.at.append(at)
-            gradients[shard] = header(shape, part.thetas[at], at, shard, step, by)
+            gradients[shard] = header(shape, part.thetas[at] if pulled is None else pulled, at, shard, step, by)
         gradient = tree_sum(gradients) * weight
         velocity = velocity_before * shape.momentum + gradient if shape.momentum else gradient
         if (before - velocity).tobytes() != after.tobytes():
@@ -402,6 +434,7 @@ class Oracle:
         """
         if self.undisturbed:
             losses = [validation_loss(self.shape, parts) for parts in zip(*self._reference, strict=True)]
+            del losses[self.parts[0].version + 1 :]
             expected = list(enumerate(losses))[1:]
             if list(validations) != expected:
                 raise self._broken(f"validations {list(validations)}, undisturbed {expected}")
@@ -431,7 +464,7 @@ class Oracle:
         for version, loss in (*validations, *tests):
             if not any(math.isclose(loss, losses[version] + extra) for extra in extras):
                 raise self._broken(f"version {version} has the loss {losses[version]}, and the workers found {loss}")
-        if versions[-1] != self.parts[0].version or (self.undisturbed and len(versions) != self.shape.steps):
+        if versions[-1] != self.parts[0].version or (self.undisturbed and len(versions) != versions[-1]):
             raise self._broken(f"the versions {versions} were validated, of {self.parts[0].version}")
         if not backups and best != min(versions, key=losses.__getitem__):
             raise self._broken(f"version {best} is taken for the best of {losses}")
@@ -443,24 +476,23 @@ class Oracle:
         if not math.isclose(loss, expected := validation_loss(self.shape, result)):
             raise self._broken(f"the result has the loss {expected}, and the job reports {loss}")
 
-    def ended(self, status: str, steps: Sequence[int], losses: Sequence[float]) -> None:
-        """Check a finished job and its history."""
-        if status != "done":
-            return
+    def done(self, job: Job, steps: Sequence[int], losses: Sequence[float]) -> None:
+        """Check a job that is done, and its history. `job` has its current length."""
+        updates, length = Shape(job).updates, job.train.steps or 0
         final = self.parts[0].version
         for part in self.parts:
             if part.version != final:
                 # Without durability, the job does not wait for the last update.
                 continue
             clocks, count = part.clocks[final], self.shape.views(part.thetas[final])["count"]
-            if self.shape.updates:
-                if (final, np.count_nonzero(count)) != (self.shape.updates,) * 2:
-                    raise self._broken(f"done at version {final} instead of {self.shape.updates}, with {count}")
-            elif set(clocks) != {self.shape.steps}:
-                raise self._broken(f"done at clocks {clocks}, every shard has {self.shape.steps} steps")
-            elif not self.shape.momentum and not self._missed and not np.all(count == 1):
+            if updates:
+                if (final, np.count_nonzero(count)) != (updates,) * 2:
+                    raise self._broken(f"done at version {final} instead of {updates}, with {count}")
+            elif set(clocks) != {length}:
+                raise self._broken(f"done at clocks {clocks}, every shard has {length} steps")
+            elif not self.shape.momentum and not self._missed and not np.all(count[:, :length] == 1):
                 raise self._broken(f"not every gradient counts once: {count}")
-        if list(steps) != list(range(1, (math.ceil(self.shape.updates / self.shape.shards) or self.shape.steps) + 1)):
+        if list(steps) != list(range(1, (math.ceil(updates / self.shape.shards) or length) + 1)):
             raise self._broken(f"the history has the steps {list(steps)}")
-        if self.undisturbed and list(losses) != self._losses:
-            raise self._broken(f"losses {list(losses)}, undisturbed {self._losses}")
+        if self.undisturbed and list(losses) != self._losses[:length]:
+            raise self._broken(f"losses {list(losses)}, undisturbed {self._losses[:length]}")

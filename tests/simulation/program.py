@@ -1,95 +1,194 @@
-"""A simulated program. It takes the place of the user's loop and its thread, beside the real `ProgramSession`."""
+"""A user's loop over the real `Connection`, `StepSource` and `ProgramSession`, and what its user may expect."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from random import Random
-from typing import Any
+import math
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from paramserver.pull_push.arrays import first_parameters, write_gradient
+from paramserver.models.loading.access import Access
+from paramserver.pull_push.arrays import first_parameters
+from paramserver.pull_push.calls import Calls
+from paramserver.pull_push.connect import _identity
+from paramserver.pull_push.connection import Connection
+from paramserver.pull_push.session_thread import RANK_IN_USE_HEARTBEATS
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import JobFailed, NotReady, RolledBack
+from paramserver.wire.job.states import enum_name
 from paramserver.wire.tensors.layout import Array
-from paramserver.worker.program_session import Ask, Event, PullRows, Push, Request, Step
+from paramserver.worker.identity import WorkerIdentity
+from paramserver.worker.program_session import Ask, Event, ProgramSession, Request, Step
+from paramserver.worker.reconnect import work
+from tests.simulation.blocking import wait
 from tests.simulation.ledger import GradientComputation
-from tests.simulation.oracle import Violation
+from tests.simulation.oracle import Oracle, Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.user import User
+    from tests.simulation.workers import Worker
+    from tests.simulation.world import World
 
 
-class LedgerProgram:
-    """Pushes the gradients of the ledger, and makes every kind of request that `ps.connect` makes.
+class Program:
+    """One call of `ps.connect`, and a loop that pushes the gradients of the ledger.
 
-    Args:
-        compute: the gradient function that the other simulated workers use too.
-        on_give_back: called before a step is given back, which the server may then assign again.
-        on_end: called when the stream reports the end of the job.
+    It checks that:
+        - a reported result is durable;
+        - a rollback is reported if a confirmed push is missing from the result, and never without a new rollback;
+        - with `repeat=False`, no step is repeated or skipped.
     """
 
-    def __init__(
-        self,
-        computation: GradientComputation,
-        compute: Any,
-        rank: int | None,
-        rng: Random,
-        on_give_back: Callable[[pb.Assignment], None],
-        on_end: Callable[[], None],
-    ) -> None:
-        self._computation, self._compute, self._rank, self._rng = computation, compute, rank, rng
-        self._on_give_back, self._on_end = on_give_back, on_end
-        #: The remaining requests about the current step.
-        self._requests: AsyncIterator[Request]
-        #: The (shard, step) of each acknowledgement and refusal since the current step began.
-        self._outcomes: set[tuple[int, int]] = set()
+    def __init__(self, world: World, worker: Worker, user: User) -> None:
+        self._world, self._worker, self._user = world, worker, user
+        self._oracle, self._may_repeat = user.oracle, user.life.may_repeat
+        self._rank = worker.site if user.has_ranks else None
+        self._computation = GradientComputation(user.life.job, Access.unrestricted(objects={"site": 0}))
+        #: The (shard, step) of each push that has returned before the end of the job.
+        self._pushes: list[tuple[int, int]] = []
+        self._warnings: list[str] = []
+        self._reported_rollbacks = 0
 
-    def init(self) -> dict[str, Array]:
-        """Return the first θ."""
-        shape = self._computation.shape
-        theta = shape.layout.views(np.concatenate(shape.first()))
-        dense, rows = first_parameters(theta, self._computation.tables, "float64")
-        return dense | rows
+    def run(self) -> None:
+        """Connect, and loop until the job has ended. Call this through `run_blocking`."""
+        world, worker, user, shape = self._world, self._worker, self._user, self._oracle.shape
+        job = user.life.job
+        first = shape.layout.views(np.concatenate(shape.first()))
+        dense, rows = first_parameters(first, self._computation.tables, "float64")
+        identity = _identity(user.job_id, job, self._rank, self._may_repeat)
+        identity = replace(identity, name=worker.name, instance=worker.number)
+        session: Any = _SessionTask(world, identity, dense | rows, self._on_warning)
+        calls = _ObservedCalls(world, self._oracle)
+        try:
+            with Connection(calls, session, user.name, user.job_id, job, self._rank, dense, self._may_repeat) as server:
+                for step in server.steps():
+                    self._take_step(server, step)
+                self._check_result(server)
+        except RolledBack as error:
+            self._on_warning(str(error))
+        except (JobFailed, NotReady) as error:
+            world.tell(f"{worker.process.name}: {error}")
+            # A job that was stopped before its first update may have no θ.
+            if self._oracle.survives and self._oracle.promised_version and not user.may_fail(str(error)):
+                raise
+
+    def _take_step(self, server: Connection, number: int) -> None:
+        rng, computation, shape = self._world.rng, self._computation, self._oracle.shape
+        shard = server.rank
+        assert shard is not None
+        step = number // shape.shards if self._rank is None and computation.job.train.mode != "sync" else number
+        if self._rank not in (None, shard):
+            raise Violation(f"rank {self._rank} gets a step of rank {shard}")
+        if not self._may_repeat and self._pushes and step != self._pushes[-1][1] + 1:
+            raise Violation(f"with repeat=False, step {step} follows step {self._pushes[-1][1]}")
+        # While the program loads its batch, its θ becomes old.
+        wait(asyncio.sleep(rng.choice((0, self._world.scenario.compute_s))))
+        theta, keys = server.pull(), computation.keys(shard, step)
+        for _ in range(rng.randrange(3) if computation.tables else 0):
+            server.pull(rows=keys)
+        computed = wait(self._worker.compute(computation, theta, shard, step, {}))
+        gradient = {name: (keys[name], each) if name in keys else each for name, each in computed.arrays.items()}
+        server.push(gradient if shape.has_data(shard, step) else None, computed.samples, computed.loss)
+        if not server.reason:
+            self._pushes.append((shard, step))
+
+    def _on_warning(self, message: str) -> None:
+        self._world.tell(f"{self._worker.process.name}: {message}")
+        self._warnings.append(message)
+        if "has gone back" in message and self._oracle.survives:
+            self._reported_rollbacks += 1
+            if self._reported_rollbacks > self._oracle.rollbacks - self._worker.earlier_rollbacks:
+                raise Violation(f"a rollback is reported, but there was no new one: {message}")
+
+    def _check_result(self, server: Connection) -> None:
+        shape = self._oracle.shape
+        count = shape.views(shape.cut(shape.flat(server.pull()))[0])["count"]
+        # Unless `push` waits for its answer, the last push of a shard may come after the end.
+        last = dict(self._pushes) if self._may_repeat else {}
+        lost = [each for each in self._pushes if shape.has_data(*each) and not count[each] and each not in last.items()]
+        is_told = self._may_repeat and any(
+            words in warning for warning in self._warnings for words in ("has gone back", "not count", "not confirmed")
+        )
+        if lost and not is_told and self._oracle.survives:
+            raise Violation(f"with repeat={self._may_repeat}, the pushes {lost} are lost without a report")
+
+
+class _ObservedCalls(Calls):
+    """The real calls. They ask for the clocks of all shards, to show the oracle which result was reported as saved."""
+
+    def __init__(self, world: World, oracle: Oracle) -> None:
+        super().__init__(world.addresses, math.inf)
+        self._world, self._oracle = world, oracle
+
+    def poll(self, job_id: str, shards: Iterable[int] = ()) -> pb.PollProgramResponse | None:
+        asked_at, all_shards = self._world.clock.now, range(self._oracle.shape.shards)
+        reply = super().poll(job_id, all_shards)
+        if reply is not None and reply.state in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED) and reply.clocks:
+            clocks = tuple(reply.clocks[shard] for shard in all_shards)
+            self._oracle.program_ended(enum_name(pb.JobState, reply.state), clocks, asked_at)
+            self._world.promised(f"a program hears that the result of {job_id} is saved")
+            for shard in {*all_shards} - {*shards}:
+                del reply.clocks[shard]
+        return reply
+
+
+class _SessionTask:
+    """Imitates `SessionThread` with a task in the simulated event loop."""
+
+    def __init__(
+        self, world: World, identity: WorkerIdentity, init: dict[str, Array], on_warning: Callable[[str], None]
+    ) -> None:
+        self._world, self.identity, self.on_warning = world, identity, on_warning
+        self._events: asyncio.Queue[Event | Exception] = asyncio.Queue()
+        self._requests: asyncio.Queue[tuple[Step, Request]] = asyncio.Queue()
+        self._session = ProgramSession(identity, init, self)
+        self._task = asyncio.create_task(self._work())
+
+    async def _work(self) -> None:
+        try:
+            # With so few workers, the interval of heartbeats is one second.
+            await work(lambda: self._world.addresses, self._session, math.inf, RANK_IN_USE_HEARTBEATS)
+        except Exception as error:
+            self._events.put_nowait(error)
 
     def on_event(self, event: Event) -> None:
-        match event:
-            case Step():
-                if self._rank not in (None, event.assignment.shard):
-                    raise Violation(f"rank {self._rank} gets a step of rank {event.assignment.shard}")
-                self._requests = self._take_step(event)
-                self._outcomes.clear()
-            case pb.Acknowledged() | pb.Refusal():
-                self._outcomes.add((event.shard, event.step))
-            case pb.JobEnded():
-                self._on_end()
+        if isinstance(event, Step):
+            event.arrived_at = self._world.clock.now
+        self._events.put_nowait(event)
 
-    async def next_request(self, _step: Step) -> Request:
-        return await anext(self._requests)
+    async def next_request(self, step: Step) -> Request:
+        while True:
+            requested_step, request = await self._requests.get()
+            if requested_step is step:
+                return request
 
-    async def _take_step(self, step: Step) -> AsyncIterator[Request]:
-        shard, number = step.assignment.shard, step.assignment.step
-        if not step.is_in_round and self._rng.random() < 0.1:
-            self._on_give_back(step.assignment)
-            yield Ask.NEXT_STEP
-            return
-        if not step.is_in_round and (shard + number) % 2:
-            yield Ask.THETA
-        if self._computation.tables:
-            for _ in range(self._rng.randrange(3)):
-                yield PullRows({"rows": np.unique(self._computation.keys(shard, number)["rows"])})
-        yield await self._push(step)
-        if step.job.server.durability == "log" or self._rng.random() < 0.3:
-            yield Ask.OUTCOME
-            if (shard, number) not in self._outcomes:
-                raise Violation(f"the program never learns whether step {number} of shard {shard} counts")
-        yield Ask.NEXT_STEP
+    @property
+    def is_waiting(self) -> bool:
+        return self._session.joined and self._events.empty()
 
-    async def _push(self, step: Step) -> Push:
-        computation, shard, number = self._computation, step.assignment.shard, step.assignment.step
-        loop = asyncio.get_running_loop()
-        began = loop.time()
-        computed = await self._compute(computation, step.theta, shard, number, {})
-        arrays = dict(computed.arrays)
-        if computation.tables:
-            arrays["rows"] = computation.keys(shard, number)["rows"], arrays["rows"]
-        gradient = arrays if computation.shape.has_data(shard, number) else None
-        copied, wanted = write_gradient(gradient, computed.samples, computed.loss, step.buffer, computation.tables, {})
-        return Push(copied, wanted, step.version, loop.time() - began)
+    def next_event(self, timeout_s: float) -> Event | None:
+        event = wait(self._next_event(timeout_s))
+        if isinstance(event, Exception):
+            self._events.put_nowait(event)
+            raise event
+        return event
+
+    async def _next_event(self, timeout_s: float) -> Event | Exception | None:
+        with suppress(TimeoutError):
+            # Without a margin, rounding could keep the clock just before the caller's deadline.
+            async with asyncio.timeout(timeout_s + 1e-6):
+                return await self._events.get()
+        return None
+
+    def request(self, step: Step, request: Request) -> None:
+        if request is Ask.NEXT_STEP:
+            self._world.allow_again(step.assignment)
+        self._requests.put_nowait((step, request))
+
+    def close(self, _reason: str = "") -> None:
+        self._task.cancel()
+        wait(asyncio.wait([self._task]))

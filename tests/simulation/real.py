@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from random import Random
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
+from paramserver.client.connection import retry
+from paramserver.pull_push import calls, connection, step_source
 from paramserver.server.controller import controller
 from paramserver.server.controller.remote import remote_partition as links
 from paramserver.server.engine.engine import Engine
@@ -22,6 +25,7 @@ from paramserver.server.jobs.durability import checkpointer
 from paramserver.server.jobs.programs import program_jobs
 from paramserver.server.partition import first_parameters, store
 from paramserver.server.partition.optimizers import make_optimizer
+from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.rpc import control_service as control
 from paramserver.server.rpc import partition_service as partition
 from paramserver.server.rpc import training_service as training
@@ -29,11 +33,13 @@ from paramserver.server.storage import snapshot as snapshot_format
 from paramserver.server.storage import state_directory as snapshots
 from paramserver.server.storage import wal as log
 from paramserver.server.storage import wal_writer
+from paramserver.snapshots import snapshot
 from paramserver.system import disk
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport import shared_memory as sharing
 from paramserver.worker import reconnect, runner
-from tests.simulation.disk import Flock, Os
+from tests.simulation.blocking import BlockingStub, wait
+from tests.simulation.disk import Flock, Os, safe_open
 from tests.simulation.leadership import Channel, PartitionServiceStub
 from tests.simulation.ledger import GradientComputation
 from tests.simulation.loop import Clock, Process
@@ -49,7 +55,8 @@ MAX_LAG_VERSIONS = 3
 
 @cache
 def _modules_with_clocks() -> list[ModuleType]:
-    modules = [m for name, m in sys.modules.items() if name.startswith(("paramserver.server.", "paramserver.worker."))]
+    packages = "paramserver.server.", "paramserver.worker.", "paramserver.pull_push.", retry.__name__
+    modules = [m for name, m in sys.modules.items() if name.startswith(packages)]
     return [module for module in modules if getattr(module, "time", None) is time]
 
 
@@ -59,17 +66,37 @@ class _JobTexts:
     def __init__(self) -> None:
         self._read: dict[str, Job] = {}
         self._written: dict[int, tuple[Job, str]] = {}
-        self._from_json, self._to_json = Job.from_json, Job.to_json
+        self._from_json, self._from_dict, self._to_json = Job.from_json, Job.from_dict, Job.to_json
 
     def read(self, text: str) -> Job:
         if text not in self._read:
             self._read[text] = self._from_json(text)
         return self._read[text]
 
+    def parse(self, tables: Any, *arguments: Any, **keywords: Any) -> Job:
+        if (text := repr((tables, arguments, keywords))) not in self._read:
+            self._read[text] = self._from_dict(tables, *arguments, **keywords)
+        return self._read[text]
+
     def write(self, job: Job) -> str:
         if id(job) not in self._written:
             self._written[id(job)] = job, self._to_json(job)
         return self._written[id(job)][1]
+
+
+class _ProgramIds:
+    """Imitates `uuid`, so that the program "run-1" gets the id "job 1"."""
+
+    def __init__(self) -> None:
+        self._create = program_jobs.ProgramJobs._create
+        self.hex = ""
+
+    def create(self, programs: program_jobs.ProgramJobs, name: str, *arguments: Any) -> Any:
+        self.hex = name.replace("run-", "job ")
+        return self._create(programs, name, *arguments)
+
+    def uuid4(self) -> _ProgramIds:
+        return self
 
 
 class _NoThread:
@@ -102,10 +129,10 @@ def surroundings(
     chunk_bytes: int,
     store_class: type[store.Store],
     engine_class: type[Engine],
-    new_job_id: Callable[[], str],
 ) -> Iterator[None]:
     """Let the real code run on a simulated clock, network and disk."""
     now = SimpleNamespace(monotonic=lambda: clock.now, perf_counter=lambda: clock.now, time=lambda: clock.now)
+    now.sleep = lambda seconds: wait(asyncio.sleep(seconds))
     level = logging.root.manager.disable
     before: list[tuple[object, str, Any]] = []
 
@@ -120,14 +147,28 @@ def surroundings(
             put(module, "time", now)
         texts = _JobTexts()
         put(Job, "from_json", staticmethod(texts.read))
+        put(Job, "from_dict", staticmethod(texts.parse))
         put(Job, "to_json", lambda job: texts.write(job))
         for module in (snapshots, log, wal_writer, disk):
             put(module, "os", Os(rng))
         for module in (followers, partition):
             put(module, "os", SimpleNamespace(urandom=rng.randbytes))
         put(followers, "random", rng)
-        put(program_jobs, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex=new_job_id())))
+        ids = _ProgramIds()
+        put(program_jobs, "uuid", ids)
+        put(program_jobs.ProgramJobs, "_create", lambda *arguments: ids.create(*arguments))
+        put(calls, "addresses_of", tuple)
+        put(calls, "open_channel", lambda address: BlockingStub(network, address))
+        for stub in ("ProgramServiceStub", "ControlServiceStub"):
+            put(calls, stub, lambda channel: channel)
+        put(connection, "atexit", SimpleNamespace(register=lambda _: None, unregister=lambda _: None))
+        put(step_source.StepSource, "warn", lambda source, message: source._session.on_warning(message))
+        put(snapshot, "safe_open", safe_open)
+        # Reading the real figures takes a twelfth of the time.
+        put(WorkerHost, "memory", lambda _: (0, 1 << 40))
         put(links, "open_async_channel", lambda address, _options: Channel(network, address))
+        put(links, "port_of", lambda _address: 0)
+        put(links, "limit_unsent", lambda _port: None)
         put(links, "PartitionServiceStub", PartitionServiceStub)
         put(following, "ThreadPoolExecutor", _Thread)
         put(partition, "HEARTBEAT_INTERVAL_S", HEARTBEAT_INTERVAL_S)
@@ -138,9 +179,10 @@ def surroundings(
         Stream.network = network
         put(reconnect, "Stream", Stream)
         put(reconnect, "random", rng)
-        # It would look for the server on the machine's own network.
-        put(reconnect, "likely_cause", lambda _address: "")
-        put(reconnect, "check_key", lambda _address: None)
+        # They would look for the server on the machine's own network.
+        for module in (reconnect, retry):
+            put(module, "likely_cause", lambda _address: "")
+            put(module, "check_key", lambda _address: None)
         put(runner, "GradientComputation", GradientComputation)
         for module in (first_parameters, snapshot_format):
             put(module, "Store", store_class)

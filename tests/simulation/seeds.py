@@ -3,56 +3,53 @@
 from __future__ import annotations
 
 import gc
-from collections import Counter
+from collections.abc import Iterator, Sequence
 from multiprocessing import get_context
 from typing import NamedTuple
 
+from tests.simulation.focuses import NAMED
 from tests.simulation.oracle import Undecided
+from tests.simulation.reach import Reach
 from tests.simulation.world import World
 
-#: Seeds that one process takes at a time.
-CHUNK = 50
 
+class Seed(NamedTuple):
+    """A seed, and the name of its focus; empty for an ordinary seed."""
 
-class Broken(NamedTuple):
-    """A seed that violated a guarantee."""
-
-    seed: int
-    reason: str
+    number: int
+    focus: str = ""
 
     def __str__(self) -> str:
-        return f"seed {self.seed}: {self.reason}\n    make simulate SEED={self.seed}"
+        return f"make simulate SEED={self.number}" + (f" FOCUS={self.focus}" if self.focus else "")
 
 
 class Outcome(NamedTuple):
-    """The results of some seeds."""
+    """The result of one seed."""
 
-    broken: list[Broken]
-    #: How often they reached each of `SITUATIONS`.
-    situations: Counter[str]
-
-
-def run_all(seeds: range, processes: int) -> Outcome:
-    """Run the seeds on several processes."""
-    chunks = [seeds[start : start + CHUNK] for start in range(0, len(seeds), CHUNK)]
-    with get_context("spawn").Pool(processes) as pool:
-        parts = list(pool.imap_unordered(run_each, chunks))
-    return Outcome(
-        sorted(each for part in parts for each in part.broken), sum((p.situations for p in parts), Counter())
-    )
+    seed: Seed
+    #: The guarantee that it violated; usually empty.
+    violation: str
+    reach: Reach
 
 
-def run_each(seeds: range) -> Outcome:
-    """Run the seeds in this process."""
-    found = Outcome([], Counter())
-    for seed in seeds:
-        world = World(seed)
-        try:
-            world.run()
-        except Undecided:
-            continue
-        except Exception as error:
-            found.broken.append(Broken(seed, f"{type(error).__name__}: {error}"))
-        found.situations.update(world.situations.counts)
-    gc.collect()
-    return found
+def run_all(seeds: Sequence[Seed], processes: int) -> Iterator[Outcome]:
+    """Run the seeds on several processes, and yield their results in order."""
+    with get_context("spawn").Pool(processes, _freeze_imports) as pool:
+        yield from pool.imap(run_one, seeds, chunksize=5)
+
+
+def _freeze_imports() -> None:
+    """Keep the garbage collector from scanning all modules again and again."""
+    gc.freeze()
+
+
+def run_one(seed: Seed) -> Outcome:
+    """Run a seed in this process."""
+    world = World(seed.number, focus=NAMED.get(seed.focus))
+    try:
+        world.run()
+    except Undecided:
+        return Outcome(seed, "", Reach.of(world, has_verdict=False))
+    except Exception as error:
+        return Outcome(seed, f"{type(error).__name__}: {error}", Reach.of(world, has_verdict=True))
+    return Outcome(seed, "", Reach.of(world, has_verdict=True))

@@ -11,6 +11,14 @@ from paramserver.server.follower.follower import Follower
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.worker_session import Session
 
+#: These are so common that a few hundred ordinary seeds must reach each of them.
+LIFE_SITUATIONS = (
+    "a job waits in the queue",
+    "a job is resumed",
+    "a job is extended",
+    "a request to start a job is refused",
+)
+
 SITUATIONS = (
     "a sum counts",
     "a worker has several processes",
@@ -24,6 +32,7 @@ SITUATIONS = (
     "workers trade shards",
     "shards move by speed",
     "shards are taken over within a round",
+    *LIFE_SITUATIONS,
 )
 
 

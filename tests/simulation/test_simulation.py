@@ -38,17 +38,14 @@ LIKELY_IN = {
         faults=("kill worker",),
         fault_counts=(20,),
         compute_s=(0.005,),
-        lasting=0.01,
-        spread=(4.0,),
+        lasting_s=(0.04,),
         steps=(8,),
         has_rows=0.0,
         partitions=(1,),
         together=0.0,
     ),
     "sums overlap on a follower": SUMS_WITH_WORKER_FAULTS,
-    "a switch takes a sum back": replace(
-        SUM_SWITCHES, fault_counts=(2,), spread=(1.0,), shards=(4,), workers=(2,), compute_s=(0.3,)
-    ),
+    "a switch takes a sum back": replace(SUM_SWITCHES, fault_counts=(2,), shards=(4,), workers=(2,), compute_s=(0.3,)),
     "a validation lacks a site": replace(SITES_COME_AND_GO, modes=("backup_workers",)),
     "shards move by speed": SPEEDS,
     "shards are taken over within a round": replace(
