@@ -143,6 +143,8 @@ class Loops:
         self._is_alive = is_alive
         self.waiting: dict[str, Request] = {}
         self._requested_at: dict[str, float] = {}
+        #: The `required_shards` of each process's latest request.
+        self._required_shards: dict[str, int] = {}
         #: All loops, by number.
         self.all: dict[int, LoopRecord] = {}
         self.open: LoopRecord | None = None
@@ -162,6 +164,7 @@ class Loops:
             loop.leaving = [other for other in loop.leaving if other != name]
         self.waiting[name] = request
         self._requested_at[name] = self.processes.clock
+        self._required_shards[name] = request.required_shards
 
     def left(self, name: str) -> None:
         """Forget a process whose stream has ended."""
@@ -207,6 +210,9 @@ class Loops:
         name, number, round, is_last, digest = offer
         loop = self.all.get(number)
         if loop is None or name in self.processes.restart:
+            return OfferAnswer(is_behind=True)
+        if self._required_shards.get(name, 0) not in (0, loop.shards):
+            # The loop began again with other shards. The admission says so too, but the process may not have read it.
             return OfferAnswer(is_behind=True)
         if loop.saved is not None and loop.saved.round == round and loop.saved.is_last == is_last and loop.is_shared:
             is_main = self.processes.tell(name) if is_last else False
