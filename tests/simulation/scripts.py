@@ -43,8 +43,8 @@ T = TypeVar("T")
 Code = Generator[None, None, T]
 
 TICK_S = 0.5
-#: Faults happen until then, and the job must end within `RECOVERY_S` of that. It is far less than the limit for hangs.
-FAULTS_S, RECOVERY_S = 60.0, 400.0
+#: The job must end within this time of the last fault. It is far less than the limit for hangs.
+RECOVERY_S = 400.0
 #: Both ends give up a connection that has been silent for this long.
 KEEPALIVE_S = 30.0
 
@@ -52,6 +52,16 @@ JOB_ID, JOB = "job", job_of("train.py")
 FAULTS: tuple[str, ...] = ("kill", "kill", "stall", "freeze", "cut", "lose", "join", "reset", "break")
 FAULTS += ("restart worker", "restart", "wipe")
 PLACES = ("start", "load", "step", "chunk", "chunk", "sum", "validation", "save", "after", "block", "exit")
+
+
+class Fault(NamedTuple):
+    """A fault that strikes when a process reaches a place."""
+
+    kind: str
+    place: str
+    earliest_s: float = 0.0
+    #: A loop and a round. If set, the fault waits for a process that has come this far and is still training.
+    progress: tuple[int, int] | None = None
 
 
 class FellBehind(Exception):
@@ -138,7 +148,7 @@ class Process:
         self.number = self.state = 0
         self.shards = world.shards
         self.round: int | None = None
-        self.is_main = self.is_after_loop = self.is_in_loop = False
+        self.is_main = self.is_after_loop = self.is_in_loop = self.is_stepping = False
         self.stream: Session | None = None
         self.events: deque[pb.Admission | RoundAssigned | RoundClosed] = deque()
         self.assigned: RoundAssigned | None = None
@@ -301,8 +311,10 @@ class Process:
         if admission.saves:
             with suppress(NotReady):
                 yield from self.offer(is_last=False)
+        self.is_stepping = True
         while self.round < steps and (self.round == first or not self.world.breaks_now(self)):
             yield from self.step()
+        self.is_stepping = False
         yield from self.busy("validation", self.world.validation_s)
         while True:
             try:
@@ -514,11 +526,10 @@ class ScriptWorld:
         self.start_s, self.validation_s, self.after_s = choice((1, 8)), choice((1, 4)), choice((1, 6, 20))
         #: Who leaves a loop early: the main process after its second step, or any process by chance.
         self.breaks = choice(("", "", "", "main", "any"))
-        #: Each fault happens when a process reaches a place, from a certain time on.
-        self.faults = [
-            (choice(faults), choice(PLACES), self.random.uniform(0, choice((2, 8, 25))))
-            for _ in range(choice((2, 4, 6, 9)) if faults else 0)
-        ]
+        self.faults = self.draw_faults(faults) if faults else []
+        #: The phase and the kind of each fault that has struck.
+        self.struck: list[tuple[str, str]] = []
+        self.last_fault_at = 0.0
         #: The loops after which a main process has run all code, and the processes that were ordered to restart.
         self.completed: set[int] = set()
         #: Whether the script uses `main_first`, and before which loops a process has finished such a block.
@@ -530,6 +541,22 @@ class ScriptWorld:
         self.sessions: dict[str, Session] = {}
         self.server: ScriptController | None = None
         self.starts_at, self.is_restored = 0.0, False
+
+    def draw_faults(self, kinds: Sequence[str]) -> list[Fault]:
+        """Draw faults for any place, which mostly strike outside training, and faults that wait for a round."""
+        choice = self.random.choice
+        faults = [
+            Fault(choice(kinds), choice(PLACES), earliest_s=self.random.uniform(0, choice((2, 8, 25))))
+            for _ in range(choice((2, 4, 6, 9)))
+        ]
+        # A script that leaves its loops early would rarely reach a late round.
+        ends = [min(steps, 2) if self.breaks else steps for steps in self.steps]
+        rounds = [(loop, round) for loop, end in enumerate(ends) for round in range(1, end)]
+        for _ in range(choice((2, 3, 4)) if rounds else 0):
+            kind = choice(kinds)
+            place = "chunk" if kind == "break" else choice(("step", "chunk", "sum"))
+            faults.append(Fault(kind, place, progress=choice(rounds)))
+        return faults
 
     def new_name(self, prefix: str) -> str:
         self.names += 1
@@ -569,11 +596,41 @@ class ScriptWorld:
 
     def reach(self, place: str, process: Process) -> None:
         """Let the faults happen that wait for this place. They mostly wait for the main process."""
-        for fault in [each for each in self.faults if each[1] == place and each[2] <= self.now < FAULTS_S]:
-            if process.is_main or self.random.random() < 0.3:
+        for fault in [each for each in self.faults if each.place == place]:
+            if self.is_due(fault, process) and (process.is_main or self.random.random() < 0.3):
                 self.faults.remove(fault)
-                self.note(f"FAULT {fault[0]} at the {place} of {process.name}")
-                self.inject(fault[0], process, process.machine)
+                self.struck.append((self.phase(process), fault.kind))
+                self.last_fault_at = self.now
+                self.note(f"FAULT {fault.kind} at the {place} of {process.name}")
+                self.inject(fault.kind, process, process.machine)
+
+    def is_due(self, fault: Fault, process: Process) -> bool:
+        if self.now < fault.earliest_s or not self.has_victim(fault.kind, process):
+            return False
+        if fault.progress is None:
+            return True
+        return self.phase(process) == "training" and (process.number, process.round or 0) >= fault.progress
+
+    def has_victim(self, kind: str, process: Process) -> bool:
+        if process.exit_status is not None or process.machine.frozen_until == math.inf:
+            return False
+        if kind == "break":
+            return any(self.process(each.receiver) for each in process.unsent)
+        if kind == "reset":
+            return process.stream is not None
+        return kind != "restart" or self.server is not None
+
+    def phase(self, process: Process) -> str:
+        """Return the phase of a process. Training lasts from the close of a loop's first round to that of its last."""
+        if not process.round:
+            return "start-up"
+        if not process.is_in_loop:
+            return "after the loop"
+        if process.is_stepping and self.server is not None:
+            loops = self.server.loops
+            if process.name in loops.present and 0 < loops.rounds.round < self.steps[process.number]:
+                return "training"
+        return "joining or leaving"
 
     def inject(self, fault: str, process: Process, machine: Machine) -> None:
         until = self.now + self.random.choice((2, 8, 14, 40))
@@ -629,7 +686,7 @@ class ScriptWorld:
         try:
             while not self.has_ended:
                 self.tick()
-                assert self.now < FAULTS_S + RECOVERY_S, "the job does not end"
+                assert self.now < self.last_fault_at + RECOVERY_S, "the job does not end"
             assert self.server is not None
             assert self.server.engine.phase == "done", f"the job has failed: {self.server.engine.reason}"
             missing = {*range(len(self.steps))} - self.completed

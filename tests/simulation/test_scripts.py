@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from paramserver.server.script.saved_state import RunIdentity, StateChoice
 from tests.simulation.mutations import Mutation, mutated
-from tests.simulation.scripts import ScriptWorld, States
+from tests.simulation.scripts import FAULTS, ScriptWorld, States
 
 SEEDS = 200
+#: The minimum share of seeds with a fault in each phase. `pytest -rP` shows the counts.
+MIN_REACH = {"start-up": 0.4, "training": 0.8, "after the loop": 0.4}
 
 _LOOPS, _PROCESSES = "server.script.loops:Loops.", "server.script.processes:Processes."
 _CONTROLLER = "server.script_job.controller:ScriptController."
@@ -52,8 +56,20 @@ def test_a_script_without_faults_ends() -> None:
 
 @pytest.mark.ci
 def test_a_script_survives_faults() -> None:
+    seeds_by_phase, kinds_in_training = Counter[str](), Counter[str]()
     for seed in range(SEEDS):
-        ScriptWorld(seed).run()
+        world = ScriptWorld(seed)
+        world.run()
+        seeds_by_phase.update({phase for phase, _ in world.struck})
+        kinds_in_training.update(kind for phase, kind in world.struck if phase == "training")
+    reach = f"Seeds with a fault, of {SEEDS}: {dict(seeds_by_phase)}. Faults in training: {dict(kinds_in_training)}."
+    print(reach)
+    # `pytest.fail` raises no `AssertionError`, so a low reach cannot count as finding a planted error.
+    for phase, share in MIN_REACH.items():
+        if seeds_by_phase[phase] < share * SEEDS:
+            pytest.fail(f"Fewer than {share:.0%} of the seeds have a fault in the phase {phase!r}. {reach}")
+    if missing := set(FAULTS) - set(kinds_in_training):
+        pytest.fail(f"{sorted(missing)} never strike in training. {reach}")
 
 
 def test_a_script_survives_faults_while_its_states_are_verified(monkeypatch: pytest.MonkeyPatch) -> None:
