@@ -48,7 +48,7 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.keywords import to_job_value
 from paramserver.wire.job.names import user_and_host
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import Job, check_can_set
 from paramserver.wire.job.states import describe_rollback
 from paramserver.wire.job.timing import Death, Span
 from paramserver.wire.progress import reading
@@ -445,14 +445,14 @@ class ControlClient:
             raise NotReady(f"job {status.name} was resumed, and is waiting for its turn")
         return pulled, status
 
-    def set(self, job: str = "", **settings: str | float | None) -> SettingsChange:
+    def set(self, job: str = "", **settings: float | None) -> SettingsChange:
         """Change settings of the running job. Return when the change is on disk.
 
-        θ and the optimizer's state stay as they are. If the mode or one of its keys changes, workers repeat the steps
+        θ and the optimizer's state stay as they are. If a key of the job's mode changes, workers repeat the steps
         in progress. To resume the job later, pass its original settings. The changes stay in effect.
 
         Args:
-            settings: `learning_rate`, `table_max_rows`, `table_max_age`, `mode`, `backup_workers`, `staleness` or
+            settings: `learning_rate`, `table_max_rows`, `table_max_age`, `backup_workers`, `staleness` or
                 `max_delay`. See docs/job-file.md#changing-settings.
 
         Raises:
@@ -462,8 +462,9 @@ class ControlClient:
         """
         values = {name: to_job_value(value) for name, value in settings.items() if value is not None}
         for name, value in values.items():
-            if not isinstance(value, str | int | float):
-                raise RequestError(f"{name} is {value!r:.80}, but must be a number or a name")
+            check_can_set(name)
+            if not isinstance(value, int | float):
+                raise RequestError(f"{name} is {value!r:.80}, but must be a number")
         request = pb.SetRequest(changes_json=json.dumps(values), job_id=self._chosen(job), user=user_and_host())
         response = self._call("Set", request)
         return SettingsChange(Job.from_json(response.job_json), response.version)

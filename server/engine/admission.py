@@ -36,8 +36,7 @@ def check_step(engine: TrainingView, worker: str, shard: int, term: int, step: i
         reason = f"step {step} of shard {shard} is too early; step {clock} is expected"
         return Refuse(worker, shard, step, Code.GAP, reason)
     if state.recalled:
-        policy = engine.policy
-        reason = f"step {step} of shard {shard} was assigned before the policy became {policy.name}: compute it again"
+        reason = f"step {step} of shard {shard} was assigned before the policy changed: compute it again"
         return Refuse(worker, shard, step, Code.STALE, reason)
     if not state.busy or step != state.assigned_step:
         # An unassigned step would bypass the barrier or the staleness bound. When a round closes without a shard, the

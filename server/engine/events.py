@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from paramserver.v1.paramserver_pb2 import ScoreSums
-from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Changed, Job
 from paramserver.wire.job.states import Cause, Ending
 from paramserver.wire.tensors.sum_tree import Node
@@ -263,8 +262,6 @@ class SettingsChanged(NamedTuple):
     job: Job
     #: All values that clients have set since the job was submitted.
     changes: Changed
-    #: The objects that `job` names.
-    methods: Methods
 
 
 class StopRequested(NamedTuple):

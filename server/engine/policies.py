@@ -16,7 +16,6 @@ from paramserver.wire.job.schema import TrainSection
 class Policy(NamedTuple):
     """A consistency policy over the step counters, in which `clocks[s]` is the next step expected of shard `s`."""
 
-    name: str
     #: `may_start(shard, clocks, slowest)` decides whether a shard gets θ for its next step; `slowest` is `min(clocks)`.
     may_start: Callable[[int, Sequence[int], int], bool]
     #: Whether the gradients of all shards for one step wait at the barrier and are applied together.
@@ -60,7 +59,6 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
     if methods.consistency is not None:
         bound = f"mode = {train.mode!r} does not let it start"
         return Policy(
-            train.mode,
             _custom_rule(methods.consistency, train),
             has_rounds=False,
             max_delay=train.max_delay,
@@ -74,7 +72,6 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
             quorum = shards - shards_per_site * train.backup_workers if train.backup_workers else 0
             needs_single = quorum or train.is_robust or train.refuse_norm or methods.compressor is not None
             return Policy(
-                "sync",
                 Barrier.may_start,
                 has_rounds=True,
                 quorum=quorum,
@@ -84,7 +81,6 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
             )
         case "ssp":
             return Policy(
-                "ssp",
                 _within(train.staleness),
                 has_rounds=False,
                 max_delay=train.max_delay,
@@ -93,7 +89,6 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
             )
         case "async":
             return Policy(
-                "async",
                 lambda _shard, _clocks, _slowest: True,
                 has_rounds=False,
                 max_delay=train.max_delay,

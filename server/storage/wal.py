@@ -279,7 +279,6 @@ class WriteAheadLog:
         self._segment_id = os.urandom(SEGMENT_ID_BYTES)
         if not continues:
             self._missing_base = version
-            self._promised = max(self._promised, version)
         self._add(NewSegment(version, self._logged_job.changes, continues, self._segment_id))
 
     async def _write_while(self, condition: Callable[[], bool]) -> None:

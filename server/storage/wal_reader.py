@@ -46,7 +46,7 @@ def records(
     Args:
         until: the last version to yield.
         is_newest: whether `version` is the newest snapshot. After an older snapshot the log may have gaps, because
-            rounds are not logged.
+            logging pauses until the next snapshot if settings change or a write fails.
 
     Raises:
         StateError: if an acknowledged gradient cannot be read, or a newer program wrote the log.

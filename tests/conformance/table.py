@@ -32,7 +32,7 @@ class Feature(NamedTuple):
     workers: int = 2
     turns: tuple[int, ...] = ()
     #: The (shard, step) before which settings are changed, and their new values.
-    switches: tuple[tuple[tuple[int, int], dict[str, str | float]], ...] = ()
+    switches: tuple[tuple[tuple[int, int], dict[str, float]], ...] = ()
     #: Whether the bits stay the same if a process is killed.
     recovers: bool = True
     #: Whether the staleness of gradients depends on timing.
@@ -128,15 +128,11 @@ FEATURES = [
     in_turns("delays-scaled", 0, 0, 1, staleness_scaling=True),
     in_turns("delays-bounded", 0, 0, 1, max_delay=1),
     in_turns("ssp-delays", 0, 1, mode="ssp", staleness=1, staleness_scaling=True),
-    in_order(
-        "switched",
-        train={"steps": 8},
-    )._replace(
-        switches=(
-            ((0, 1), {"mode": "async", "max_delay": 9}),
-            ((0, 3), {"mode": "ssp", "staleness": 1}),
-            ((0, 6), {"mode": "sync"}),
-        )
+    in_order("backups-changed", train={"steps": 8})._replace(
+        switches=(((0, 1), {"backup_workers": 1}), ((0, 6), {"backup_workers": 0}))
+    ),
+    in_order("staleness-changed", train={"steps": 8, "mode": "ssp"})._replace(
+        switches=(((0, 1), {"max_delay": 9}), ((0, 3), {"staleness": 1}))
     ),
     in_order(
         "rate-changed", optimizer={"name": "adam", "groups": [{"tensors": ["b0"], "learning_rate": 0.02}]}

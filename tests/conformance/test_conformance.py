@@ -343,7 +343,15 @@ def test_the_partitions_of_odd_int8_begin_within_buckets(partitions: int) -> Non
 
 
 def moves() -> Iterator[pytest.param]:
-    usual = {"adam", "lbfgs", "tables-forgetting", "validated-overshooting", "validated-tables", "switched", "wide"}
+    usual = {
+        "adam",
+        "lbfgs",
+        "tables-forgetting",
+        "validated-overshooting",
+        "validated-tables",
+        "backups-changed",
+        "wide",
+    }
     pairs = cycle([(1, 3), (3, 2), (2, 1), (2, 3), (1, 2), (3, 1), (2, 7)])
     for number, feature in enumerate(FEATURES):
         if feature.recovers and feature.name not in REFUSED and not (feature.delays_vary or feature.counts_updates):

@@ -260,10 +260,3 @@ def test_a_job_that_ends_far_above_its_first_loss_says_that_it_diverged(
 def test_settings_that_do_not_fit_are_refused_by_name(address: str, settings: dict[str, Any], text: str) -> None:
     with pytest.raises(ps.RequestError, match=text), ranks(address, "refused", 2, **settings):
         pass
-
-
-def test_a_job_that_counts_updates_cannot_switch_its_mode(address: str) -> None:
-    with ranks(address, "switch", 1, updates=5), ps.Client(address) as client:
-        with pytest.raises(ps.RequestError, match="updates = 5 needs mode = 'async'"):
-            client.set(mode="sync")
-        assert ps.Job.from_json(client.status().job_json).train.mode == "async"

@@ -111,9 +111,10 @@ def test_a_new_limit_removes_the_oldest_rows_also_after_a_crash(cluster: Cluster
     ("job", "changes", "told"),
     [
         ({}, {"momentum": 0.5}, "'momentum' cannot change while a job runs"),
+        ({}, {"learning_rate": 0.5, "mode": "async"}, "'mode' cannot change .* Start a new job .* from this θ"),
         ({}, {"learning_rat": 0.5}, "did you mean 'learning_rate'"),
         ({}, {"learning_rate": 0.0}, "'optimizer.learning_rate' is 0.0"),
-        ({}, {"learning_rate": [1]}, "must be a number or a name"),
+        ({}, {"learning_rate": [1]}, "must be a number"),
         ({}, {"learning_rate": 0.5, "table_max_rows": 5}, "table_max_rows limits embedding tables, but this job has"),
         (GROUP_WITH_SCHEDULE, {"learning_rate": 0.5}, "would also change the schedule of groups"),
         ({"optimizer": "ftrl"}, {"learning_rate": 0.5}, "the state of ftrl assumes a constant rate"),

@@ -29,7 +29,7 @@ def test_kills_change_neither_the_parameters_nor_epsilon(cluster: Cluster) -> No
 
     control = start(cluster)
     with ps.Client(control.address) as client, pytest.raises(ps.RequestError, match="privacy"):
-        client.set(mode="async")
+        client.set(backup_workers=1)
     workers = cluster.workers(control, "a", "b", "c", "d")
     for version in (0, 40, 80):
         control.when(lambda status, v=version: status.version > v)

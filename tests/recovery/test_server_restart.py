@@ -103,19 +103,19 @@ def test_async_resumes_after_a_restart_and_counts_every_step_once(cluster: Clust
 
 
 @pytest.mark.long
-def test_a_switched_policy_survives_a_restart_and_the_job_still_matches_its_submission(cluster: Cluster) -> None:
+def test_a_changed_policy_survives_a_restart_and_the_job_still_matches_its_submission(cluster: Cluster) -> None:
     tables = slow_job(cluster, server__snapshot_every_s=3600.0)
     control = start(cluster)
     cluster.workers(control, "w0")
     cluster.gate.hold(STEPS - 1)
     control.submit(tables, "j")
     control.when(lambda s: s.version > 20)
-    control.stub.Set(pb.SetRequest(changes_json='{"mode": "async"}'), timeout=DEADLINE_S)
+    control.stub.Set(pb.SetRequest(changes_json='{"backup_workers": 1}'), timeout=DEADLINE_S)
     kill(control.process)
     control = start(cluster, control.address)
     status = control.status()
     assert status.version >= 20
-    assert json.loads(status.job_json)["train"]["mode"] == "async"
+    assert json.loads(status.job_json)["train"]["backup_workers"] == 1
     # The same submission, which a client may repeat after a lost answer.
     control.submit(tables, "j")
     cluster.gate.open()

@@ -52,19 +52,22 @@ def test_a_killed_server_resumes_from_the_last_version_that_a_client_saw(cluster
 
 
 @pytest.mark.long
-def test_several_servers_resume_from_the_last_version_seen_under_any_policy(cluster: Cluster) -> None:
-    """Rounds are not logged, and neither are pushes between a policy switch and the next snapshot."""
-    tables = logged_job(cluster, train__steps=1_000_000)
+@pytest.mark.parametrize(("mode", "key"), [("sync", "backup_workers"), ("ssp", "staleness"), ("async", "max_delay")])
+def test_several_servers_resume_from_the_last_version_seen_under_any_policy(
+    cluster: Cluster, mode: str, key: str
+) -> None:
+    """Rounds are not logged, and neither are pushes between a change of settings and the next snapshot."""
+    tables = logged_job(cluster, train__steps=1_000_000, train__mode=mode)
     tables["server"]["servers"] = 2
     servers = Servers(cluster, 2, keep=True)
     servers.workers("w0", "w1")
     servers.coordinator.submit(tables, "j")
     version = 0
-    for mode, victim in (("sync", 1), ("ssp", 0), ("async", 1), ("sync", 0), ("async", 0)):
+    for value, victim in ((1, 1), (0, 0)):
         servers.coordinator.when(lambda s, v=version: s.version > v + 15)
         acknowledged = visible_version(servers.coordinator)
         with Client(servers.coordinator.address) as client:
-            assert client.set(mode=mode, staleness=2).job.train.mode == mode
+            assert client.set(**{key: value}).job.policy[key] == value
         servers.coordinator.when(lambda s, v=acknowledged: s.version > v + 15)
         if mode != "sync":
             # Rounds would be computed again.
@@ -74,7 +77,7 @@ def test_several_servers_resume_from_the_last_version_seen_under_any_policy(clus
         status = servers.coordinator.status()
         version = status.version
         assert version >= acknowledged
-        assert Job.from_json(status.job_json).train.mode == mode
+        assert Job.from_json(status.job_json).policy[key] == value
     with Client(servers.coordinator.address) as client:
         client.stop(reason="that will do")
     assert visible_version(servers.coordinator) == servers.coordinator.status().version

@@ -25,7 +25,7 @@ def test_the_log_names_who_submitted_changed_and_stopped_a_job(
         assert alice.submit(endless, job_id=job_id) == job_id
         monkeypatch.setenv("LOGNAME", "bob")
         bob.follow(job_id)
-        bob.set(mode="async")
+        bob.set(backup_workers=1)
         bob.stop()
         status = alice.status()
     assert re.match("alice@.", status.submitted_by)
@@ -39,7 +39,7 @@ def test_the_log_names_who_submitted_changed_and_stopped_a_job(
     for line in (
         rf"{named} was submitted by alice@.+, 127\.0\.0\.1:\d+, key admin",
         rf"{named} has started",
-        rf"{named} was set to mode = async at version \d+ by bob@.+, 127\.0\.0\.1:\d+, key admin",
+        rf"{named} was set to backup_workers = 1 at version \d+ by bob@.+, 127\.0\.0\.1:\d+, key admin",
         rf"{named} was stopped by bob@.+, 127\.0\.0\.1:\d+, key admin",
         rf"INFO \S+ {named} is stopped: stopped by bob@.+",
     ):

@@ -79,10 +79,9 @@ def test_the_policy_of_a_running_job_is_set_from_the_command_line(cluster: Clust
     start_workers(cluster, control, 2)
     control.submit(job(cluster.folder, {"steps": 100_000}, "slow.py:Slow"))
     for expected in (
-        {"mode": "async", "backup_workers": 0, "staleness": 3, "max_delay": 9},
-        {"mode": "ssp", "backup_workers": 0, "staleness": 2, "max_delay": 9},
-        {"mode": "sync", "backup_workers": 1, "staleness": 2, "max_delay": 9},
-        {"mode": "sync", "backup_workers": 0, "staleness": 2, "max_delay": 9},
+        {"backup_workers": 2, "staleness": 3, "max_delay": 9},
+        {"backup_workers": 1, "staleness": 2, "max_delay": 9},
+        {"backup_workers": 0, "staleness": 2, "max_delay": 9},
     ):
         before = control.status()
         keys = [part for key, value in expected.items() for part in (f"--{key.replace('_', '-')}", str(value))]
@@ -100,7 +99,7 @@ def test_the_policy_of_a_running_job_is_set_from_the_command_line(cluster: Clust
     control.stub.Stop(pb.StopRequest(), timeout=10)
     assert set(control.status().rejected) <= {"stale", "superseded"}
     until(lambda: control.status().state == "stopped", "the end")
-    status, said = cluster.run("cli", "set", "--server", control.address, "--mode", "async")
+    status, said = cluster.run("cli", "set", "--server", control.address, "--backup-workers", "1")
     assert (status, "no job is running" in said) == (2, True)
 
 

@@ -143,7 +143,7 @@ def test_a_member_can_see_but_neither_read_nor_change_the_job_of_another_key(tea
     with using(bob), RunClient(team.address, DEADLINE_S) as client:
         for name in ("", *ids, "running", "waiting"):
             client.follow(name)
-            calls = [client.stop, client.pull, client.checkpoint, partial(client.set, mode="async")]
+            calls = [client.stop, client.pull, client.checkpoint, partial(client.set, learning_rate=0.5)]
             calls += [partial(client.resume, name), partial(client.resume, name, settings=job)] if name else []
             calls += [partial(client.submit, job, job_id=name)] if name in ids else []
             for action in calls:
@@ -192,7 +192,7 @@ def test_a_colleagues_job_is_stopped_only_by_name_and_continues_after_the_waitin
     team.run("bob", "train", str(team.job_file(0.02)), "--detach", "--name", "second")
     with ps.Client(team.address, DEADLINE_S) as client:
         until(lambda: is_held(client), "the first job to train")
-        for command in (["stop"], ["set", "--mode", "async"]):
+        for command in (["stop"], ["set", "--learning-rate", "0.5"]):
             said = team.run("bob", *command, status=2)
             assert re.search(f"belongs to somebody else .alice@.*name it: paramserver {command[0]} first", said)
         assert states(client) == [("first", "train"), ("second", "waiting")]

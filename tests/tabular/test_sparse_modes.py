@@ -54,15 +54,15 @@ def test_each_row_counts_once_with_unequal_shards_and_a_slow_worker(mode: str) -
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("first", "then", "servers"), [("sync", "async", 1), ("async", "sync", 2)])
-def test_each_row_counts_once_if_the_mode_changes(tmp_path: Path, first: str, then: str, servers: int) -> None:
+@pytest.mark.parametrize(("mode", "servers"), [("async", 1), ("ssp", 2)])
+def test_each_row_counts_once_if_the_policy_changes(tmp_path: Path, mode: str, servers: int) -> None:
     table = clicks(20_000, 0)
     table.to_csv(tmp_path / "log.csv", index=False)
     data = {"source": str(tmp_path / "log.csv"), "label": LABEL, "hash": IDS}
-    job = ps.Job.from_dict({"task": {"use": FACTORS}, "data": data, "train": {"mode": first}})
+    job = ps.Job.from_dict({"task": {"use": FACTORS}, "data": data, "train": {"mode": mode}})
     with ps.LocalCluster(workers=2, servers=servers, base=tmp_path) as cluster, ps.Client(cluster.address) as client:
         client.submit(job)
-        client.set(mode=then)
+        client.set(max_delay=50)
         *_, last = client.watch()
         assert last.status.state == "done"
         assert_each_row_counts_once(client.pull()[0], table)

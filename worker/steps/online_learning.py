@@ -1,7 +1,7 @@
 """Local steps of a model with embedding tables. Its `learn` method takes them one example at a time.
 
 Each shard pushes its share of a step's change, and the server adds it to θ. So a worker does the same in every mode.
-It need not know that the mode has changed, or that a round has closed without some shards.
+It need not know that a round has closed without some shards.
 """
 
 from __future__ import annotations

@@ -182,10 +182,10 @@ class Sites:
         return _format_names([min(self._site_of[worker].name for worker in workers) for workers in sites])
 
 
-def how_to_continue(job: Job, gone: int, is_running: bool, has_full_rounds: bool) -> str:
+def how_to_continue(job: Job, gone: int, is_running: bool, backups_help: bool) -> str:
     """Return how a job can continue if `gone` sites are lost; empty if no site would be left.
 
-    Backup workers help only if the job `has_full_rounds`: it is training, and all shards are at the same step.
+    `backups_help` says whether the job waits for work that backup workers may skip.
     """
     left = job.data.sites - gone
     if left < 1:
@@ -194,7 +194,7 @@ def how_to_continue(job: Job, gone: int, is_running: bool, has_full_rounds: bool
     if not is_running:
         return new_job
     allows_backups = job.train.mode == "sync" and not job.optimizer.uses_line_search and job.privacy is None
-    backups = f"run `paramserver set --backup-workers {gone}`, or " if has_full_rounds and allows_backups else ""
+    backups = f"run `paramserver set --backup-workers {gone}`, or " if backups_help and allows_backups else ""
     return f"{backups}stop this job and {new_job}"
 
 

@@ -13,8 +13,8 @@ from paramserver.server.storage.wal import LoggedEngine
 from paramserver.server.storage.wal_format import Record
 from paramserver.server.storage.wal_reader import records, segments
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.wire.errors import StateError
-from paramserver.wire.job.methods import Loader, resolve
+from paramserver.wire.errors import JobError, StateError
+from paramserver.wire.job.methods import Loader
 from paramserver.wire.job.schema import Changed
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ def replay_log(directory: StateDirectory, snapshot: Snapshot, load: Loader, unti
         # Restoring copies θ, so skip it if the log is empty.
         controller = controller or Controller(snapshot, {}, lambda: now, 0, load)  # noqa: B023 (the clock follows `now`)
         now = record.elapsed_s
-        replay_record(controller, record, changes, load)
+        replay_record(controller, record, changes)
         check_replayed(record, controller.store, controller.engine)
     if controller is None:
         return snapshot
@@ -70,17 +70,20 @@ def replay_log(directory: StateDirectory, snapshot: Snapshot, load: Loader, unti
     return controller.snapshot(is_brief=True)
 
 
-def replay_record(controller: Controller, record: Record, changes: Changed, load: Loader) -> None:
+def replay_record(controller: Controller, record: Record, changes: Changed) -> None:
     """Apply a gradient from the write-ahead log again, with the `changes` to the job at the time it was logged.
 
     The controller must have no remotes: each server replays its own log.
 
     Raises:
-        StateError: if the gradient does not belong to this job.
+        StateError: if the gradient does not belong to this job, or `set` cannot make these changes.
     """
     if changes != controller.changes:
-        job = controller.submitted.with_changes(changes)
-        controller.feed(ev.SettingsChanged(job, changes, resolve(job, load)))
+        try:
+            job = controller.submitted.with_changes(changes)
+        except JobError as error:
+            raise StateError(f"the log has invalid settings at version {record.version}: {error}") from None
+        controller.feed(ev.SettingsChanged(job, changes))
     controller.partition.hold_logged(record.header.shard, record.values)
     controller.replayed = record
     controller.feed(ev.Replayed(record.header))

@@ -204,7 +204,7 @@ class ControlServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Set(self, request, context):
-        """Changes settings of the running job. θ and the optimizer's state stay as they are. If the consistency policy changes,
+        """Changes settings of the running job. θ and the optimizer's state stay as they are. If a key of its mode changes,
         the current steps are computed again. Returns when the change is on disk. INVALID_ARGUMENT: a key cannot change or
         a value is out of bounds, and nothing has changed. NOT_FOUND: no job is running. DATA_LOSS: the settings have
         changed, but the server could not write this to disk, so a restart would undo it.

@@ -154,7 +154,7 @@ def test_a_call_that_waits_for_the_disk_of_the_server_has_no_deadline(control: C
     )
     with Client(address, timeout_s=0.5) as client:
         client.submit(job)
-        client.set(mode="async")
+        client.set(learning_rate=0.5)
         client.checkpoint()
         assert client.stop() == 7
     assert len(left) == 4

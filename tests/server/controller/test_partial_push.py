@@ -22,7 +22,8 @@ class PartialPush:
     """A worker that has sent the first of the two chunks of a push."""
 
     def __init__(self) -> None:
-        job = Job.from_dict({"task": {"use": "t"}, "data": {"source": "d", "shards": 1}, "train": {"steps": 9}})
+        train = {"steps": 9, "mode": "async"}
+        job = Job.from_dict({"task": {"use": "t"}, "data": {"source": "d", "shards": 1}, "train": train})
         self.session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
         self.controller = Controller(
             Snapshot("job", job), {"w": self.session}, clock=lambda: 0.0, term=0, load=load_nothing
@@ -63,7 +64,7 @@ class PartialPush:
 
 def test_a_policy_switch_refuses_a_partly_received_push() -> None:
     half = PartialPush()
-    half.controller.change_settings({"mode": "async"})
+    half.controller.change_settings({"max_delay": 5})
     half.push(1)
     assert half.controller.engine.version == 0
     # Without the refusal, the worker would skip the new assignment as a duplicate.

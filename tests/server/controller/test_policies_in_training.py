@@ -78,16 +78,17 @@ def test_with_a_backup_worker_a_round_does_not_wait_for_a_straggler_or_apply_its
     assert_same(training.theta, replay(job, applied))
 
 
-def test_every_step_counts_once_across_policy_switches() -> None:
-    """Workers differ in speed, so each switch finds open rounds and shards at different steps."""
-    plan: dict[int, dict[str, str | int]] = {
-        5: {"mode": "async", "max_delay": 6},
-        40: {"mode": "ssp", "staleness": 1},
-        70: {"mode": "sync"},
-        75: {"mode": "async", "max_delay": 0},
-        100: {"mode": "sync", "backup_workers": 1},
-    }
-    modes = []
+@pytest.mark.parametrize(
+    ("mode", "changes"),
+    [
+        ("sync", {5: {"backup_workers": 2}, 15: {"backup_workers": 0}, 25: {"backup_workers": 1}}),
+        ("ssp", {5: {"max_delay": 6}, 40: {"staleness": 1}, 100: {"staleness": 5, "max_delay": 0}}),
+        ("async", {5: {"max_delay": 6}, 75: {"max_delay": 0}, 100: {"max_delay": 3}}),
+    ],
+)
+def test_every_step_counts_once_across_policy_switches(mode: str, changes: dict[int, dict[str, int]]) -> None:
+    """Workers differ in speed, so each switch finds open rounds or shards at different steps."""
+    plan = dict(changes)
 
     def switch(training: Training) -> None:
         due = [version for version in plan if training.controller.engine.version >= version]
@@ -97,34 +98,33 @@ def test_every_step_counts_once_across_policy_switches() -> None:
             before = store.theta.tobytes(), store.version
             training.controller.change_settings(plan.pop(version))
             assert (store.theta.tobytes(), store.version) == before
-            modes.append(training.controller.job.train.mode)
 
-    job = make_job(steps=40)
+    job = make_job(steps=40, mode=mode)
     training = Training(job, on_message=switch)
     applied = recorded(training)
     training.finish(at_once, slower(1), slower(5))
-    assert modes == ["async", "ssp", "sync", "async", "sync"]
+    assert not plan
     assert training.controller.engine.phase == "done"
     assert set(refusals(training)) <= {"stale", "superseded"}
     names = [(c.shard, c.step) for update in applied for c in update.gradients]
     assert len(names) == len(set(names))
     assert_same(training.theta, replay(job, applied))
-    assert Job.from_json(training.controller.job.to_json()).train.backup_workers == 1
+    assert Job.from_json(training.controller.job.to_json()).policy == changes[max(changes)]
     assert training.controller.submitted == job
 
 
 def test_a_snapshot_after_a_switch_continues_under_the_new_policy() -> None:
-    """This also holds if shards are at different steps, so that the first rounds include only those behind."""
+    """This also holds if shards are at different steps, so that those ahead must wait for the others."""
     kept: list[Snapshot] = []
 
     def switch(training: Training) -> None:
         if not kept and training.controller.engine.version >= 20:
-            training.controller.change_settings({"mode": "sync"})
+            training.controller.change_settings({"staleness": 0})
             kept.append(training.controller.snapshot())
 
-    Training(make_job(mode="async"), on_message=switch).finish(at_once, slower(7))
+    Training(make_job(mode="ssp", staleness=STEPS), on_message=switch).finish(at_once, slower(7))
     (snapshot,) = kept
-    assert snapshot.changes == {"mode": "sync"}
+    assert snapshot.changes == {"staleness": 0}
     assert snapshot.engine is not None
     clocks = [shard.clock for shard in snapshot.engine.shards]
     assert max(clocks) - min(clocks) > 1
@@ -132,17 +132,17 @@ def test_a_snapshot_after_a_switch_continues_under_the_new_policy() -> None:
     applied = recorded(restarted)
     restarted.finish(at_once, at_once)
     assert (restarted.controller.engine.phase, restarted.controller.engine.clocks) == ("done", [STEPS] * SHARDS)
-    rounds = [{c.step for c in update.gradients} for update in applied]
-    assert rounds == [{step} for step in range(min(clocks), STEPS)]
+    steps = [c.step for update in applied for c in update.gradients]
+    assert steps == sorted(step for clock in clocks for step in range(clock, STEPS))
     assert sum(len(update.gradients) for update in applied) == SHARDS * STEPS - sum(clocks)
 
 
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"mode": "bsp"}, "'train.mode' is 'bsp'"),
+        ({"mode": "async"}, "'mode' cannot change while a job runs. Start a new job"),
         ({"backup_workers": 5}, "train.backup_workers = 5 must be below data.shards = 4"),
-        ({"mode": "ssp", "staleness": -1}, "'train.staleness' is -1"),
+        ({"staleness": -1}, "'train.staleness' is -1"),
     ],
 )
 def test_a_wrong_policy_is_refused_and_changes_nothing(changes: dict[str, Any], told: str) -> None:
@@ -227,9 +227,9 @@ def test_a_switch_discards_the_open_round_and_recalls_running_assignments() -> N
     push(engine, 0)
     push(engine, 2)
     assert (engine.clocks, engine.samples) == ([1, 0, 1, 0], 64)
-    changes = {"mode": "async"}
+    changes = {"backup_workers": 2}
     job = engine.job.with_changes(changes)
-    *taken_back, change = engine.handle(ev.SettingsChanged(job, changes, BUILT_IN), 0.0)
+    *taken_back, change = engine.handle(ev.SettingsChanged(job, changes), 0.0)
     assert change == ev.ChangeSettings(job, changes)
     # A worker that had pushed gets a refusal. Otherwise it would skip the same work as a duplicate.
     assert [(e.worker, e.shard, e.step, e.code) for e in taken_back if isinstance(e, ev.Refuse)] == [
@@ -242,8 +242,10 @@ def test_a_switch_discards_the_open_round_and_recalls_running_assignments() -> N
     assert isinstance(refusal, ev.Refuse)
     assert refusal.code is Code.STALE
     engine.handle(ev.Pulled("w1"), 0.0)
-    (_, update, *_) = push(engine, 1)
-    assert isinstance(update, ev.Apply)
+    assert push(engine, 1) == [ev.Accept(1, 0)]
     (grant,) = engine.handle(ev.Pulled("w0"), 0.0)
     assert isinstance(grant, ev.Grant)
-    assert (grant.version, grant.assignments[0].step) == (1, 0)
+    assert (grant.version, grant.assignments[0].step) == (0, 0)
+    (_, update, *_) = push(engine, 0)
+    assert isinstance(update, ev.Apply)
+    assert [header.shard for header in update.gradients] == [0, 1]

@@ -224,10 +224,11 @@ def test_a_model_cannot_change_the_rows_that_it_gets(monkeypatch: pytest.MonkeyP
     assert are_writable == {False}
 
 
-def test_a_worker_continues_if_its_step_is_recalled_while_it_pulls_rows() -> None:
+@pytest.mark.parametrize(("mode", "key"), [("sync", "backup_workers"), ("ssp", "staleness")])
+def test_a_worker_continues_if_its_step_is_recalled_while_it_pulls_rows(mode: str, key: str) -> None:
     """The policy changes between a worker's request and the answer."""
-    training = Training(make_job(train={"mode": "async"}), access=Access.unrestricted())
-    changes = iter([{"mode": "ssp"}, {"mode": "sync"}, {"mode": "async"}, {"mode": "sync"}])
+    training = Training(make_job(train={"mode": mode}), access=Access.unrestricted())
+    changes = ({key: value} for value in (1, 0, 1, 0))
     asked = 0
 
     def change(_: Training) -> None:

@@ -86,7 +86,8 @@ class Naive:
         self.recalled: set[int] = set()
         #: The gradients that closed rounds left out.
         self.missed: set[tuple[int, int]] = set()
-        self.switched = False
+        #: Shards that are ahead keep their lead if the bound is lowered.
+        self.highest_staleness = policy.staleness
         self.counted: dict[tuple[int, int], GradientHeader] = {}
         #: The gradients and sums that have counted, as they came, by their first shard and step.
         self.pushes: dict[tuple[int, int], GradientHeader] = {}
@@ -187,7 +188,8 @@ class Naive:
         self.counted = {name: c for name, c in self.counted.items() if name in self.applied}
         self.pushes = {name: c for name, c in self.pushes.items() if name in self.applied}
         self.recalled = set(self.open) if self.training else set()
-        self.policy, self.switched = policy, True
+        self.policy = policy
+        self.highest_staleness = max(self.highest_staleness, policy.staleness)
 
     def count(self, c: GradientHeader) -> list[tuple[int, tuple[GradientHeader, ...]]]:
         """Count a gradient; return the updates of θ that must follow, as (version, gradients)."""
@@ -396,8 +398,8 @@ class EngineMachine(RuleBasedStateMachine):
                 model.over = status
                 if status == "done":
                     assert model.slowest() == model.total
-                    assert model.is_scoring == (model.policy.mode != "sync") or model.switched
-                    assert self.engine.is_loss_recent or not model.is_scoring or model.switched or self.is_all_scored
+                    assert model.is_scoring == (model.policy.mode != "sync")
+                    assert self.engine.is_loss_recent or not model.is_scoring or self.is_all_scored
                 elif status == "failed":
                     assert model.failed
                     assert not model.usable() or model.is_hopeless()
@@ -699,12 +701,14 @@ class EngineMachine(RuleBasedStateMachine):
     @rule(policy=policies(), really=st.integers(0, 3))
     def switch_policy(self, policy: PolicyChoice, really: int) -> None:
         if really == 3 and not self.model.over:
-            policy = policy._replace(backup_workers=min(policy.backup_workers, self.model.shards - 1))
+            policy = policy._replace(
+                mode=self.model.policy.mode, backup_workers=min(policy.backup_workers, self.model.shards - 1)
+            )
             job = make_job(policy, self.model.shards, self.model.total)
             if job.policy != self.engine.job.policy:
                 self.model.switch(policy)
-            changes = {"mode": job.train.mode}
-            effects = self.feed(ev.SettingsChanged(job, changes, BUILT_IN))
+            changes = job.policy
+            effects = self.feed(ev.SettingsChanged(job, changes))
             assert ev.ChangeSettings(job, changes) in effects
 
     @invariant()
@@ -733,9 +737,8 @@ class EngineMachine(RuleBasedStateMachine):
     def clocks_stay_within_the_bound(self) -> None:
         model = self.model
         clocks = [model.clock(s) for s in range(model.shards)]
-        bound = {"sync": 1, "ssp": model.policy.staleness + 1, "async": model.total}[model.policy.mode]
-        # After a switch the shards that are ahead wait until the others have caught up.
-        assert max(clocks) - min(clocks) <= (model.total if model.switched else bound)
+        bound = {"sync": 1, "ssp": model.highest_staleness + 1, "async": model.total}[model.policy.mode]
+        assert max(clocks) - min(clocks) <= bound
         assert max(clocks) <= model.total
 
     @invariant()

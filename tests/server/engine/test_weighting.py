@@ -151,17 +151,6 @@ def test_a_weighted_job_warns_of_a_rank_that_left_after_a_tiny_batch() -> None:
     assert warning.endswith("Start rank 1 again")
 
 
-def test_the_step_continues_after_a_switch_to_async_despite_earlier_empty_pushes() -> None:
-    cluster = program(1, mode="ssp")
-    for _ in range(20):
-        cluster.finish("0", samples=0)
-    changes = {"mode": "async"}
-    cluster.feed(ev.SettingsChanged(cluster.engine.job.with_changes(changes), changes, BUILT_IN))
-    for _ in range(3):
-        cluster.finish("0")
-    assert cluster.engine.step == 20 + cluster.engine.version > 20
-
-
 def test_a_job_warns_if_its_data_runs_out_before_its_updates() -> None:
     cluster = program(1, updates=5)
     cluster.finish("0")

@@ -36,15 +36,15 @@ def start(cluster: Cluster, count: int) -> Servers:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("count", "is_switched"), [(1, True), (2, True), (2, False)])
-def test_a_killed_server_continues_with_a_custom_mode(cluster: Cluster, count: int, is_switched: bool) -> None:
+@pytest.mark.parametrize(("count", "is_changed"), [(1, True), (2, True), (2, False)])
+def test_a_killed_server_continues_with_a_custom_mode(cluster: Cluster, count: int, is_changed: bool) -> None:
     servers, mode = start(cluster, count), "methods.py:Close"
-    tables = slow_job(cluster, train__steps=10**6, train__mode="async" if is_switched else mode)
+    tables = slow_job(cluster, train__steps=10**6, train__mode=mode)
     servers.coordinator.submit(partitioned(tables, count))
     servers.coordinator.when(lambda status: status.version > 10)
     with Client(servers.coordinator.address) as client:
-        if is_switched:
-            client.set(mode=mode)
+        if is_changed:
+            client.set(max_delay=50)
         saved = client.checkpoint().version
     servers.kill(0)
     status = servers.coordinator.when(lambda status: bool(status.workers) and status.workers[0].pushes > 10)

@@ -100,7 +100,7 @@ def test_a_missing_durable_record_is_an_error(tmp_path: Path) -> None:
         list(records(0, [(name, file)]))
 
 
-def test_a_log_gap_from_sync_rounds_is_an_error_only_for_the_newest_snapshot(tmp_path: Path) -> None:
+def test_a_log_gap_is_an_error_only_for_the_newest_snapshot(tmp_path: Path) -> None:
     before, after = segment(tmp_path, 1, base=0, last=3, safe=3), segment(tmp_path, 2, base=8, last=9, safe=9)
     assert reach(8, [before, after]) == 9
     assert reach(0, [before, after], is_newest=False) == 3
@@ -133,7 +133,7 @@ def test_an_update_is_replayed_with_its_recorded_norm() -> None:
     run = Controller(Snapshot("job", clipped), {}, lambda: 0.0, 0, load=load_nothing)
     run.engine.phase, run.engine.total_steps = "train", 8
     run.partition.store = again = Store(clipped, BUILT_IN, part, [np.zeros(2)], 8)
-    replay_record(run, Record(1, 1, 0.0, header, [gradient.data], 169.0), {}, load_nothing)
+    replay_record(run, Record(1, 1, 0.0, header, [gradient.data], 169.0), {})
     assert again.theta.tobytes() == before.theta.tobytes()
     np.testing.assert_allclose(before.theta, -0.1 * gradient / 13.0)
 

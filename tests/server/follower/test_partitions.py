@@ -77,9 +77,9 @@ def test_a_backup_worker_a_switched_policy_and_a_stop_reach_all_servers(cluster:
     coordinator.submit(partitioned(tables, 2))
     coordinator.when(lambda s: s.version >= 20)
     with Client(coordinator.address) as client:
-        for mode in ("async", "ssp", "sync"):
+        for backups in (0, 2, 0):
             version = client.status().version
-            assert client.set(mode=mode, backup_workers=0).job.train.mode == mode
+            assert client.set(backup_workers=backups).job.train.backup_workers == backups
             coordinator.when(lambda s, v=version: s.version >= v + 50)
         found = client.checkpoint()
         assert found.version >= version

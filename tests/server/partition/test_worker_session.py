@@ -73,7 +73,7 @@ def test_acknowledgements_of_many_shards_at_once_do_not_disconnect_a_worker() ->
 def test_a_policy_switch_may_recall_many_steps_at_once() -> None:
     training = Training()
     training.push(range(SHARDS - 1))
-    training.controller.change_settings({"mode": "ssp"})
+    training.controller.change_settings({"backup_workers": 1})
     assert not training.session.closed
     refused = [message.refusal.shard for message in training.read() if message.HasField("refusal")]
     assert sorted(refused) == list(range(SHARDS - 1))

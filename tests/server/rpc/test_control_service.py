@@ -118,7 +118,7 @@ def test_a_change_that_is_not_on_disk_is_an_error(tmp_path: Path, disk: Disk, du
             # Repeating the call fails too.
             for _ in range(2):
                 with pytest.raises(Refused, match=no_space.format("the settings have changed")):
-                    await control.Set(pb.SetRequest(changes_json='{"mode": "ssp"}'), context)
+                    await control.Set(pb.SetRequest(changes_json='{"max_delay": 9}'), context)
             with pytest.raises(Refused, match="No space left on device"):
                 await control.Snapshot(pb.SnapshotRequest(), context)
             with pytest.raises(Refused, match=no_space.format("the job is stopped at version")):
@@ -133,7 +133,7 @@ def test_a_change_that_is_not_on_disk_is_an_error(tmp_path: Path, disk: Disk, du
         directory.close()
         assert found is not None
         assert found.engine is not None
-        assert (found.engine.phase, found.current_job.train.mode) == ("stopped", "ssp")
+        assert (found.engine.phase, found.current_job.train.max_delay) == ("stopped", 9)
 
     run(scenario())
 

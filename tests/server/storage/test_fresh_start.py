@@ -67,26 +67,25 @@ def test_a_damaged_first_snapshot_is_not_mistaken_for_a_missing_one(tmp_path: Pa
 
 
 class Changing(Logged):
-    """Changes its mode at version 6, and takes snapshots at later versions."""
+    """Changes its learning rate at version 6, and takes snapshots at later versions."""
 
-    def __init__(self, folder: Path, before: str, after: str) -> None:
-        super().__init__(folder, job(train__mode=before, train__steps=24))
-        self.after = after
+    def __init__(self, folder: Path, mode: str) -> None:
+        super().__init__(folder, job(train__mode=mode, train__steps=24))
         self.due = [6, 12, 16]
 
     def look(self) -> None:
         super().look()
         if self.due and self.controller.engine.version >= self.due[0]:
             if self.due.pop(0) == 6:
-                self.controller.change_settings({"mode": self.after})
+                self.controller.change_settings({"learning_rate": 0.05})
                 super().look()
             else:
                 self.checkpointer._start_snapshot()
 
 
-def test_after_a_switch_to_sync_the_snapshot_before_a_damaged_one_is_enough(tmp_path: Path) -> None:
+def test_in_sync_the_snapshot_before_a_damaged_one_is_enough(tmp_path: Path) -> None:
     """Sync rounds are recomputed instead of logged, so the log need not reach the damaged snapshot."""
-    training = Changing(tmp_path / "state", "async", "sync")
+    training = Changing(tmp_path / "state", "sync")
 
     async def after_the_snapshot(*arguments: Any) -> Gradient:
         # A slow disk would otherwise merge the snapshots that are due meanwhile.
@@ -94,31 +93,34 @@ def test_after_a_switch_to_sync_the_snapshot_before_a_damaged_one_is_enough(tmp_
         return await at_once(*arguments)
 
     training.finish(after_the_snapshot)
-    assert logs(training.folder)
+    assert not logs(training.folder)
     flip(max(training.folder.glob("*.safetensors")))
     found = recovered(training.folder)
     assert 6 < found.version < training.controller.engine.version
     assert state_of(found)["theta"] == training.states[found.version]["theta"]
 
 
-def test_after_a_switch_from_sync_the_snapshot_before_a_damaged_one_is_refused(tmp_path: Path) -> None:
-    """The log begins with the damaged snapshot. Gradients after that were acknowledged."""
+def test_after_a_gap_in_the_log_the_snapshot_before_a_damaged_one_is_refused(tmp_path: Path) -> None:
+    """The log pauses from a change of settings until the damaged snapshot. Gradients after that were acknowledged."""
 
-    class Killed(Changing):
+    class Killed(Logged):
         copy: Path | None = None
 
         def look(self) -> None:
+            if self.controller.engine.version == 6:
+                # No snapshot begins before the next update, so the log lacks that update.
+                self.controller.change_settings({"learning_rate": 0.05})
+                return
             super().look()
-            if self.copy is None and self.controller.job.train.mode == "async" and self.log.durable >= 9:
+            if self.copy is None and self.log.durable >= 9:
                 self.copy = self.folder.with_name("crash")
                 copy_at_once(self.folder, self.copy)
 
-    training = Killed(tmp_path / "state", "sync", "async")
-    training.due = [6]
+    training = Killed(tmp_path / "state", job())
     training.finish(at_once)
     assert training.copy is not None
     newest = max(training.copy.glob("*.safetensors"))
     flip(newest)
-    with pytest.raises(StateError, match="were acknowledged, but the log can be read only up to version 0") as caught:
+    with pytest.raises(StateError, match="were acknowledged, but the log can be read only up to version 6") as caught:
         recovered(training.copy)
     assert f"snapshot {newest} is damaged" in str(caught.value)

@@ -44,13 +44,13 @@ def reopened(path: Path) -> Snapshot | None:
         return directory.pop_newest()
 
 
-SWITCHED = replace(snapshot(), changes={"mode": "ssp", "staleness": 5})
+CHANGED = replace(snapshot(), changes={"learning_rate": 0.5, "staleness": 5})
 
 
 @pytest.mark.parametrize(
     "saved",
-    [snapshot(), snapshot(version=0), Snapshot("j", JOB), SWITCHED],
-    ids=["full", "first", "job", "switched"],
+    [snapshot(), snapshot(version=0), Snapshot("j", JOB), CHANGED],
+    ids=["full", "first", "job", "changed"],
 )
 def test_a_saved_snapshot_is_restored_bit_for_bit(tmp_path: Path, saved: Snapshot) -> None:
     with opened(tmp_path / "new" / "state") as directory:

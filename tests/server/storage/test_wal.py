@@ -265,21 +265,18 @@ def test_sync_rounds_are_not_logged_because_they_are_recomputed(tmp_path: Path) 
 
 
 class Switching(Crashing):
-    """Goes from async to sync and back."""
+    """Changes `max_delay` at versions 5 and 12."""
 
     def look(self) -> None:
-        version = self.controller.engine.version
-        if self.controller.engine.phase == "train" and version == 5 and self.controller.job.train.mode == "async":
-            self.controller.change_settings({"mode": "sync"})
-        elif version == 8 and self.controller.job.train.mode == "sync":
-            self.controller.change_settings({"mode": "ssp", "staleness": 2})
+        if max_delay := {5: 9, 12: 4}.get(self.controller.engine.version):
+            self.controller.change_settings({"max_delay": max_delay})
         super().look()
 
 
 @pytest.mark.long
 def test_a_policy_switch_is_replayed_at_the_same_version(tmp_path: Path) -> None:
     training = Switching(tmp_path / "state", job()).finish(at_once, slower(2))
-    modes = set()
+    delays = set()
     for folder, safe in training.crashes:
         found = recovered(folder)
         assert found.version >= safe
@@ -287,8 +284,8 @@ def test_a_policy_switch_is_replayed_at_the_same_version(tmp_path: Path) -> None
             before = training.states[found.version]
             assert state_of(found)["theta"] == before["theta"]
             assert state_of(found)["optimizer"] == before["optimizer"]
-            modes.add(found.current_job.train.mode)
-    assert modes == {"async", "sync", "ssp"}
+            delays.add(found.current_job.train.max_delay)
+    assert delays == {0, 9, 4}
 
 
 class BlockedDisk(Logged):

@@ -86,7 +86,6 @@ def finished_steps(job: Job, clocks: Sequence[int], empty_pushes: int) -> int:
     """Return the number of steps that a job has finished. This is the only definition of a job's step.
 
     Args:
-        job: the job, with its current policy.
         clocks: the next step of each shard.
         empty_pushes: how many of the shards' steps have made no update, because a program has pushed None.
     """

@@ -139,7 +139,7 @@ class Federation:
             self.feed(ev.Tick())
 
     def switch(self, **changes: Any) -> None:
-        self.feed(ev.SettingsChanged(self.job.with_changes(changes), changes, BUILT_IN))
+        self.feed(ev.SettingsChanged(self.job.with_changes(changes), changes))
 
     def state(self) -> EngineState:
         """Return the state of the engine, as it comes back from a file."""
@@ -356,14 +356,6 @@ def test_a_job_that_has_long_done_without_one_site_gives_a_second_the_full_time_
     assert_fails_when_announced(sites, ABSENT_S)
 
 
-def test_backup_workers_do_not_promise_to_skip_a_site_that_is_behind_the_others() -> None:
-    sites = Federation(make_job(mode="async"), *"abc").to_step(1)
-    sites.kill("b")
-    sites.run().switch(mode="sync", backup_workers=1)
-    assert "backup-workers" not in sites.run().waits
-    assert_fails_when_announced(sites, ABSENT_S)
-
-
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("seed", range(10))
 def test_all_sites_score_the_same_theta_once_in_each_epoch_and_training_resumes(mode: str, seed: int) -> None:
@@ -394,10 +386,10 @@ def test_before_a_validation_the_job_waits_for_the_worker_whose_gradient_is_on_i
     assert sites.run().engine.phase == "done"
 
 
-@pytest.mark.parametrize(("before", "after"), list(permutations(MODES, 2)))
-def test_a_validation_survives_a_switch_of_the_policy(before: str, after: str) -> None:
-    sites = Federation(make_job(data=SCORED, mode=before), *"abc")
-    sites.run(lambda: sites.scored).switch(mode=after)
+@pytest.mark.parametrize(("mode", "key"), [("sync", "backup_workers"), ("ssp", "staleness"), ("async", "max_delay")])
+def test_a_validation_survives_a_switch_of_the_policy(mode: str, key: str) -> None:
+    sites = Federation(make_job(data=SCORED, mode=mode), *"abc")
+    sites.run(lambda: sites.scored).switch(**{key: 1})
     assert (sites.run().engine.phase, len(sites.validations)) == ("done", 3)
     assert not sites.all(ev.Warn)
 

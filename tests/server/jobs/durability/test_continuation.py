@@ -13,7 +13,6 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.jobs.durability.continuation import check_can_continue, continue_in, continued_snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_format import SegmentName, commit_record, opening
-from paramserver.server.storage.wal_reader import acknowledged, changes_of
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import RequestError, StateError
 from paramserver.wire.job.methods import load_nothing
@@ -70,16 +69,14 @@ def test_a_shorter_job_is_refused_with_both_lengths() -> None:
 
 def test_a_switched_policy_is_kept_when_the_job_is_extended() -> None:
     done = trained(beginning(job_of("adam", 3)))
-    switched = replace(done, changes={"mode": "async"})
+    switched = replace(done, changes={"backup_workers": 1})
     run = Controller(continued_snapshot(switched, job_of("adam", 6)), {}, time.monotonic, 0, load_nothing)
-    assert (run.job.train.mode, run.job.train.steps, run.engine.total_steps) == ("async", 6, 6)
+    assert (run.job.train.backup_workers, run.job.train.steps, run.engine.total_steps) == (1, 6, 6)
 
 
-def test_a_key_of_another_mode_counts_once_the_job_is_switched_to_that_mode() -> None:
+def test_a_key_of_another_mode_may_differ() -> None:
     job, other = make_job(), make_job(train={"staleness": 50})
     assert continued_snapshot(beginning(job), other).job == other
-    with pytest.raises(RequestError, match=r"train\.staleness is 50, not 3"):
-        continued_snapshot(replace(beginning(job), changes={"mode": "ssp"}), other)
 
 
 def saved(path: Path, *snapshots: Snapshot) -> str:
@@ -143,13 +140,11 @@ def test_no_file_names_the_code_of_the_old_job_afterwards(tmp_path: Path) -> Non
     tag = saved(tmp_path, replace(beginning(old), changes={"max_delay": 2}))
     name = SegmentName(1, tag, 0, bytes(8))
     log = tmp_path / str(name)
-    log.write_bytes(b"".join([*opening(name, {"max_delay": 2}, 0), commit_record(name.segment_id, 0)]))
+    content = b"".join([*opening(name, {"max_delay": 2}, 0), commit_record(name.segment_id, 0)])
+    log.write_bytes(content)
     continue_in(tmp_path, new)
     assert not [file for file in tmp_path.iterdir() if b"old.py" in file.read_bytes()]
-    assert (changes_of(name, log), acknowledged([(name, log)])) == ({"max_delay": 2}, 0)
-    log.write_bytes(b"".join(opening(name, {"mode": old.train.mode}, 0)))
-    with pytest.raises(RequestError, match=r"old\.py:Mode"):
-        continue_in(tmp_path, new)
+    assert log.read_bytes() == content
 
 
 def on_two_servers(monkeypatch: pytest.MonkeyPatch, job: Job, folder: Path) -> list[Snapshot]:

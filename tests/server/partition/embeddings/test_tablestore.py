@@ -113,7 +113,7 @@ def test_the_norm_is_that_of_the_gradient_over_all_tables() -> None:
 def test_a_policy_switch_discards_held_row_gradients() -> None:
     store = TableStore(make_job(), {"t": TABLE}, 9)
     store.hold(0, {0: (KEYS, np.ones((KEYS.size, 3), np.float32))})
-    store.change_settings(make_job(train={"mode": "async"}), version=0)
+    store.change_settings(make_job(train={"backup_workers": 1}), version=0)
     with pytest.raises(KeyError):
         store.apply(1, 1, [header(0, 1)])
 

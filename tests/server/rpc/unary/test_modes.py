@@ -117,17 +117,17 @@ def test_a_rank_without_data_does_not_dilute_the_round(control: Control) -> None
     assert (w_of(pulled), pulled.step) == ([-3, -5], 2)
 
 
-def test_a_step_that_began_before_a_switch_to_sync_is_repeated_without_an_error(control: Control) -> None:
+def test_a_step_that_began_before_a_change_of_policy_is_repeated_without_an_error(control: Control) -> None:
     job = UnaryJob(control, mode="async").create()
     job.step(0, [1, 0])
     before = job.pull(0)
     job.step(1, [0, 1])
-    control.stub.Set(pb.SetRequest(job_id=job.name, changes_json='{"mode": "sync"}'), timeout=DEADLINE_S)
+    control.stub.Set(pb.SetRequest(job_id=job.name, changes_json='{"max_delay": 9}'), timeout=DEADLINE_S)
     for _ in range(2):
         assert "compute it again" in job.push(0, before, [100, 100]).reason
     job.step(0, [2, 0])
     job.step(1, [0, 2])
-    assert w_of(job.pull()) == [-2, -2]
+    assert w_of(job.pull()) == [-3, -3]
 
 
 @pytest.mark.long
