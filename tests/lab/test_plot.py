@@ -267,10 +267,9 @@ def test_the_newest_steps_of_a_very_long_run_are_drawn_where_they_begin() -> Non
 
 
 def test_unnamed_results_are_labelled_by_their_mode() -> None:
-    changed = replace(simulate(), modes={0: "sync", 3: "ssp"})
-    figure = ps.plot(simulate(), changed, simulate())
+    figure = ps.plot(simulate(), simulate(mode="ssp"), simulate())
     names = [axes.get_title(loc="left").partition(":")[0] for axes in figure.axes[:-1]]
-    assert names == ["sync 1", "sync, then ssp", "sync 2"]
+    assert names == ["sync 1", "ssp", "sync 2"]
 
 
 def test_a_run_without_workers_has_only_losses() -> None:

@@ -209,7 +209,7 @@ def _load_results(arguments: Sequence[object]) -> dict[str, Result]:
     results = []
     for name, drawable in entries:
         if isinstance(drawable, Result):
-            names.append(str(name) or ", then ".join(drawable.modes.values()))
+            names.append(str(name) or drawable.job.train.mode)
             results.append(drawable)
         elif isinstance(drawable, str | Path):
             run = Path(drawable).expanduser()

@@ -77,8 +77,6 @@ class Result:
             this process. `plot` draws it.
         deaths: which workers were dead during training, and when. Each has a `worker`, a `start` and an `end` in
             seconds; `end` is infinite if the worker did not return.
-        modes: each mode, keyed by the step at which this client first saw it: `{0: "sync", 120: "async"}` if the mode
-            was changed after about 120 steps.
         changes: the settings that `paramserver set` has changed, with their last values. `job` has the original ones.
         best: the validation of the parameters in `theta`, which says what epoch they come from; None without validation
             data.
@@ -108,7 +106,6 @@ class Result:
     best: Validation | None = None
     timeline: Sequence[Span] = ()
     deaths: Sequence[Death] = ()
-    modes: dict[int, str] = field(default_factory=dict)
     platforms: list[str] = field(default_factory=list)
     unrepeatable: str = ""
     changes: dict[str, Any] = field(default_factory=dict)
@@ -125,7 +122,7 @@ class Result:
     @property
     def is_loss_recent(self) -> bool:
         """Whether `loss` comes from recent pushes, because a job outside `sync` has ended without its `final_loss`."""
-        return self.final_loss is None and [self.job.train.mode, *self.modes.values()][-1] != "sync"
+        return self.final_loss is None and self.job.train.mode != "sync"
 
     @property
     def optimizer(self) -> str:
@@ -194,7 +191,6 @@ class Result:
             "bytes_exchanged": self.bytes_exchanged,
             "gradient_counts": self.gradient_counts,
             "staleness": {str(updates): count for updates, count in self.staleness.items()},
-            "modes": {str(step): mode for step, mode in self.modes.items()},
             "metrics": self.metrics,
             **({"sites": self.data.sites} if self.data is not None and self.data.sites else {}),
             **({} if self.privacy is None else {"privacy": asdict(self.privacy)}),
@@ -284,7 +280,6 @@ def _read_summary(run: Path, job: Job) -> Result:
         validations=validations,
         best=as_validation(summary["best"]) if summary["best"] else None,
         staleness={int(updates): count for updates, count in summary["staleness"].items()},
-        modes={int(step): mode for step, mode in summary["modes"].items()},
         timeline=timeline or (),
         deaths=deaths or (),
     )
@@ -318,6 +313,6 @@ def _html(result: Result) -> str:
         f'<tr><th style="text-align: left">{escape(name)}</th><td style="text-align: left">{escape(value)}</td></tr>'
         for name, value in rows.items()
     )
-    png = losses_png({", then ".join(result.modes.values()): result}) if result.history else None
+    png = losses_png({result.job.train.mode: result}) if result.history else None
     curve = "" if png is None else f'<img alt="the loss curve" src="data:image/png;base64,{b64encode(png).decode()}">'
     return f"<div>{curve}<table>{cells}</table></div>"

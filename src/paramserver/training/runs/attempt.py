@@ -91,7 +91,7 @@ class TrainingAttempt:
         self.job_id = directory.job_id if directory else new_job_id()
         self._access = access
         #: The result so far.
-        self._result = Result(job=self._job, run=directory.path if directory else None, modes={0: job.train.mode})
+        self._result = Result(job=self._job, run=directory.path if directory else None)
         #: Whether a server has accepted the job, perhaps in an earlier attempt.
         self._is_submitted = False
         #: Whether the directory's files describe this attempt. Until then, they must stay as they are.
@@ -395,10 +395,6 @@ class TrainingAttempt:
             # Keep the maximum, because the status no longer counts the bytes of workers that have left.
             self._update_result(bytes_exchanged=max(result.bytes_exchanged, status.bytes_received + status.bytes_sent))
             self._note_changes(View(status))
-            mode = View(status).mode
-            previous_mode = list(result.modes.values())[-1]
-            if mode and mode != previous_mode:
-                result.modes[update.step] = mode
             result.history.extend(update.points)
             result.validations.extend(update.validations)
             if self._directory:
