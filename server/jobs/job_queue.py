@@ -50,6 +50,8 @@ class JobStarter(Protocol):
     persistence: Persistence
     programs: ProgramWorkers
 
+    @property
+    def keeps_results(self) -> bool: ...
     def check_available(self) -> None: ...
     def without_lost_job(self) -> AbstractAsyncContextManager[None]: ...
     async def until_free(self) -> None: ...
@@ -220,11 +222,7 @@ class JobQueue:
                 raise
             local = None
         if local is None and steps < 0:
-            known = self._job_list.get(job_id)
-            # The client submits the job next, unless it is a program that has trained. That one must stay ended.
-            if job.program is None or known is None or not known.steps:
-                manager.earlier_jobs.forget(job_id)
-            return False
+            return await self._resume_without_state(job_id, job, caller)
         initial_snapshot = None if local is None else _checked_continuation(local, job)
         if initial_snapshot is not None and initial_snapshot.finished_steps >= steps:
             uploaded_snapshots = stored
@@ -251,6 +249,22 @@ class JobQueue:
             await manager.restart(initial_snapshot, uploaded_snapshots, record)
             _log_request(record, initial_snapshot, caller)
             _log_start(record, initial_snapshot)
+        return True
+
+    async def _resume_without_state(self, job_id: str, job: Job, caller: Caller) -> bool:
+        """Start a job again that has ended before its first step, and return whether it was such a job."""
+        if caller.sends_job and job.program is None:
+            # The client decides whether its job may start again, and then submits it.
+            self._manager.earlier_jobs.forget(job_id)
+            return False
+        known = self._job_list.get(job_id)
+        if known is None or known.end is None or known.steps:
+            return False
+        if job.program is not None and known.started_at and not self._manager.keeps_results:
+            # The program may have made updates in its first step.
+            return False
+        record = self._new_record(job_id, job, caller, "")
+        await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
         return True
 
     async def _last_snapshot(self, job_id: str, job: Job) -> Snapshot | None:

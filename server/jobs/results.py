@@ -70,14 +70,11 @@ def statistics_of(job: AnyJob) -> tuple[pb.DatasetStats | None, Moments | None]:
     return None, None
 
 
-def applied_steps(job: AnyJob) -> tuple[int, ...]:
-    """Return the number of steps of each shard that θ includes; empty if the job has failed or has no θ."""
-    state = None
+def applied_state(job: AnyJob) -> EngineState | None:
+    """Return the version of θ and the steps that it includes; None if the job has failed or has no θ."""
     if isinstance(job, Controller):
-        state = job.engine.state(job.clock())
-    elif isinstance(job, SavedResult) and job.outcome.status != "failed":
-        state = job.state
-    return () if state is None else tuple(shard.clock for shard in state.shards)
+        return job.engine.state(job.clock())
+    return job.state if isinstance(job, SavedResult) and job.outcome.status != "failed" else None
 
 
 def history_after(job: AnyJob, step: int, validated_version: int) -> tuple[list[pb.Point], list[pb.Validation]]:

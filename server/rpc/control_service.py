@@ -141,12 +141,7 @@ class ControlService(rpc.ControlServiceServicer):
             return True
         if record is None or not record.job_json or (record.steps and not Job.from_json(record.job_json).is_script):
             return await jobs.queue.resume(job_id, (await jobs.find(job_id)).submitted, requester)
-        job = Job.from_json(record.job_json)
-        is_resumed = await jobs.queue.resume(job_id, job, requester)
-        if not is_resumed and record.end is not None:
-            # Resubmit the job: it ended before its first step, so no progress is lost.
-            await jobs.queue.submit(job_id, job, requester)
-        return is_resumed or record.end is not None
+        return await jobs.queue.resume(job_id, Job.from_json(record.job_json), requester)
 
     async def ListJobs(self, _request: pb.ListJobsRequest, _context: Context) -> pb.ListJobsResponse:
         """Return the finished, running and waiting jobs."""

@@ -34,10 +34,11 @@ class ProgramService(rpc.ProgramServiceServicer):
         async with AbortOnError(context):
             key = identity_of(context)
             record = self._programs.record_of(request.job_id, key)
-            state, reason, clocks = await run_to_completion(self._programs.progress(record.job_id, key))
+            state, reason, clocks, version = await run_to_completion(self._programs.progress(record.job_id, key))
         return pb.PollProgramResponse(
             state=to_enum(pb.JobState, state),
             reason=reason,
+            version=version,
             clocks={shard: clocks[shard] for shard in request.shards if shard < len(clocks)},
             rollback=self._programs.rollback_of(record.job_id),
         )

@@ -29,6 +29,7 @@ CONNECT_S = 20.0
 
 #: The first byte of a `Work` message on the wire.
 WORK_TAG = bytes([pb.TrainResponse.DESCRIPTOR.fields_by_name["work"].number << 3 | 2])
+_SCORES_TAG = bytes([pb.TrainRequest.DESCRIPTOR.fields_by_name["scores"].number << 3 | 2])
 ACKNOWLEDGED_TAG = bytes([pb.TrainResponse.DESCRIPTOR.fields_by_name["acknowledged"].number << 3 | 2])
 
 
@@ -254,6 +255,8 @@ class Channel:
         self._may_overtake = may_overtake
         self._sent = 0
         self._last = 0.0
+        #: When the last scores arrive. The server relies on the stream to deliver them before the next gradient.
+        self._scores_at = 0.0
         #: Messages in flight are lost from this number on.
         self._cut = 1 << 60
         self._closed_at = math.inf
@@ -271,11 +274,13 @@ class Channel:
         self._sent += 1
         # A process that waits for its disk sends afterwards.
         leaves = max(network.clock.now, source.io_time)
-        overtakes = leaves + network.latency()
+        overtakes = max(leaves + network.latency(), self._scores_at)
         self._last = when = max(self._last, overtakes)
         if network.unreliable and self._unreliable(number, item):
             fate = network.rng.random()
-            if fate < 0.03:
+            if item[:1] == _SCORES_TAG:
+                self._scores_at = when
+            elif fate < 0.03:
                 # A permanently lost message eventually breaks the stream.
                 network.clock.at(when + network.rng.uniform(0.5, 5.0), None, self.reset)
                 return

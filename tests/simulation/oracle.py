@@ -50,7 +50,8 @@ class Switch:
 class Origin(NamedTuple):
     """Where a version was first created. After a rollback, its number may be used again."""
 
-    lead: bytes
+    #: `Oracle.starts` at that time.
+    start: int
     version: int
 
 
@@ -79,7 +80,7 @@ class Part:
         self.thetas: list[Array] = [first]
         self.velocities: list[Array] = [np.zeros_like(first)]
         self.clocks: list[tuple[int, ...]] = [(0,) * shards]
-        self.origins = [Origin(b"", 0)]
+        self.origins = [Origin(0, 0)]
         #: Every value that the part ever had, with its version and origin.
         self.known: dict[bytes, tuple[int, set[Origin]]] = {first.tobytes(): (0, set(self.origins))}
 
@@ -120,9 +121,11 @@ class Oracle:
         self._reference, self._losses = reference(self.shape) if self.undisturbed else ([], [])
         #: Has any round closed without a shard?
         self._missed = False
-        self._most_backups = job.train.backup_workers
+        self.most_backups = job.train.backup_workers
         self._most_staleness = job.train.staleness
-        self.submitted = False
+        self.submitted = self.has_failed = False
+        #: How often the job has got a new controller.
+        self.starts = 0
         self.promised_version = 0
         #: The last version that did not come from a round. Rounds are recomputed instead of logged.
         self.logged_version = 0
@@ -188,7 +191,7 @@ class Oracle:
     def switching(self, policy: Policy, now: float) -> Switch:
         """Record that a change of the policy was requested."""
         self.undisturbed &= not policy.backup_workers
-        self._most_backups = max(self._most_backups, policy.backup_workers)
+        self.most_backups = max(self.most_backups, policy.backup_workers)
         self._most_staleness = max(self._most_staleness, policy.staleness)
         self._switches.append(Switch(policy, now))
         return self._switches[-1]
@@ -282,7 +285,6 @@ class Oracle:
     def updated(
         self,
         number: int,
-        lead: bytes,
         version: int,
         gradients: Sequence[GradientHeader],
         after: Array,
@@ -324,9 +326,9 @@ class Oracle:
                 raise self._broken(f"shard {named[0][0]} is {ahead} steps ahead, allowed are {train.staleness}")
         after = after.copy()
         told, velocity = self._check_sum(number, version, named, before, after, train)
-        self._check_decision(number, Origin(lead, version), gradients, told)
+        self._check_decision(number, Origin(self.starts, version), gradients, told)
         moved_on = tuple(clock + (s in moved) for s, clock in enumerate(clocks))
-        part.append(after, velocity, moved_on, Origin(lead, version))
+        part.append(after, velocity, moved_on, Origin(self.starts, version))
         if self.undisturbed:
             self._compare(number, after, version)
 
@@ -455,7 +457,7 @@ class Oracle:
         """Check that in each validation all parts scored the same θ, and that the result is the best of these."""
         parts = self.job.data.sites or self.job.data.shards
         versions = [version for version, _ in validations]
-        backups = self._most_backups if self.job.data.sites else 0
+        backups = self.most_backups if self.job.data.sites else 0
         # What the parts add to the loss, if no more sites are away than backup workers allow.
         counts = range(parts - backups, parts + 1)
         extras = [sum(some) / n for n in counts for some in combinations([2**part for part in range(parts)], n)]

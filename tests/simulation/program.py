@@ -72,6 +72,9 @@ class Program:
             self._on_warning(str(error))
         except (JobFailed, NotReady) as error:
             world.tell(f"{worker.process.name}: {error}")
+            if any(words in str(error) for words in ("is waiting for its turn", "has continued since")):
+                # The user has continued the job just before this worker could read its result.
+                return
             # A job that was stopped before its first update may have no θ.
             if self._oracle.survives and self._oracle.promised_version and not user.may_fail(str(error)):
                 raise
@@ -113,7 +116,8 @@ class Program:
         is_told = self._may_repeat and any(
             words in warning for warning in self._warnings for words in ("has gone back", "not count", "not confirmed")
         )
-        if lost and not is_told and self._oracle.survives:
+        # With backup workers, it is normal that a round closes without a push.
+        if lost and not is_told and self._oracle.survives and not self._oracle.most_backups:
             raise Violation(f"with repeat={self._may_repeat}, the pushes {lost} are lost without a report")
 
 

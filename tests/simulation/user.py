@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 _REFUSED = grpc.StatusCode.INVALID_ARGUMENT
 _UNREACHABLE = grpc.StatusCode.UNAVAILABLE
+_JOB_FAILED = grpc.StatusCode.ABORTED
 _JOB_LOST = grpc.StatusCode.OUT_OF_RANGE
 
 
@@ -69,7 +70,8 @@ class User:
                 extended = None
                 world.situations.counts["a job is extended"] += 1
             elif state == "abandoned" or (state != "done" and self.life.resumes):
-                await self._continue(None)
+                if not await self._continue(None):
+                    return
                 world.situations.counts["a job is resumed"] += 1
             else:
                 return
@@ -83,8 +85,8 @@ class User:
         self.oracle.submitted = True
         self._world.promised(f"{self.job_id} is accepted")
 
-    async def _continue(self, longer: Job | None) -> None:
-        """Extend the job or, for None, resume it as it is."""
+    async def _continue(self, longer: Job | None) -> bool:
+        """Extend the job or, for None, resume it. Return False if it has failed before it saved an update."""
         await asyncio.sleep(self._world.rng.choice((0.0, 0.1, 1.0)))
         self.oracle.continuing()
         text = "" if longer is None else longer.to_json()
@@ -93,10 +95,13 @@ class User:
         else:
             request = pb.SubmitRequest(job_id=self.job_id, job_json=text)
             if not (await self._insist("Resume", pb.ResumeRequest(job=request))).resumed:
-                raise Violation(f"the server has no state from which {self.job_id} could continue")
+                if self.oracle.promised_version or not self.oracle.has_failed:
+                    self._world.state_is_unusable(f"the server has no state from which {self.job_id} could continue")
+                return False
         self.oracle.continued_at = self._world.clock.now
         self.oracle.job = longer or self.oracle.job
         self._world.promised(f"{self.job_id} is {'resumed' if longer is None else 'extended'}")
+        return True
 
     async def _insist(self, method: str, request: Any) -> Any:
         """Repeat a request until it is accepted. After each refusal, every result must still be there."""
@@ -108,6 +113,8 @@ class User:
             except grpc.aio.AioRpcError as error:
                 if "nothing was deleted" in (error.details() or ""):
                     world.state_is_unusable(error.details())
+                if method == "Resume" and error.code() is _JOB_FAILED:
+                    return pb.ResumeResponse(resumed=False)
                 if error.code() is _REFUSED:
                     world.situations.counts["a request to start a job is refused"] += 1
                     for user in world.users:
@@ -147,7 +154,7 @@ class User:
                     if status.state in ("done", "failed", "stopped") and not reply.points:
                         return self._check_end(status)
             except grpc.aio.AioRpcError as error:
-                if error.code() in (_JOB_LOST, grpc.StatusCode.ABORTED):
+                if error.code() in (_JOB_LOST, _JOB_FAILED):
                     self._world.tell(f"client: Watch of {self.job_id}: {error.details()}")
                     if self.oracle.promised_version or (self.oracle.survives and error.code() is _JOB_LOST):
                         self._world.state_is_unusable(f"a job that was accepted is gone: {error.details()}")

@@ -72,8 +72,9 @@ class Checkpointer:
         self.completing = asyncio.Lock()
         self._phase = controller.engine.phase
         self._job = controller.job
-        #: The state of the last snapshot; None if it has failed.
-        self._saved_state: tuple[int, int, str, Job] | None = self._state
+        #: The state of the last snapshot; None if it has failed, or the job was recovered from its log. The log alone
+        #: is not enough, because only a snapshot is kept when the next job begins.
+        self._saved_state = self._state if wal is None or directory.newest_version == common_version else None
         self._last: tuple[Saved, float] | None = None
         #: The version that was on disk before this checkpointer took a snapshot.
         self._initial_version = directory.newest_version

@@ -13,7 +13,7 @@ from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.engine.placement import ranks
 from paramserver.server.jobs.job_list import Caller, log_event
 from paramserver.server.jobs.job_manager import JobManager
-from paramserver.server.jobs.results import applied_steps
+from paramserver.server.jobs.results import applied_state
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost, NotAllowed, NotReady, RequestError, did_you_mean
@@ -33,6 +33,7 @@ class ProgramProgress(NamedTuple):
     state: str
     reason: str
     clocks: tuple[int, ...] = ()
+    version: int | None = None
 
 
 class ProgramJobs:
@@ -150,13 +151,9 @@ class ProgramJobs:
             await self._resume(record, await self._settings_of(record), owner)
 
     async def _resume(self, record: JobRecord, job: Job, caller: Caller) -> None:
-        if await self._jobs.queue.resume(record.job_id, job, caller):
-            return
-        if record.steps or not self._jobs.keeps_results:
+        if not await self._jobs.queue.resume(record.job_id, job, caller):
             ending = "" if record.end is None else f" It {record.end}."
             raise RequestError(f"the job cannot continue: the server no longer has its θ.{ending} {_NEW_NAME_ADVICE}")
-        # The job never had parameters, so nothing is lost if it starts from the beginning.
-        await self._jobs.queue.submit(record.job_id, job, caller)
 
     def _check_not_ended(self, record: JobRecord, job: Job, key: KeyIdentity, finished_ok: bool) -> None:
         end = self._end_of(record.job_id)
@@ -254,10 +251,12 @@ class ProgramJobs:
             return ProgramProgress(controller.phase, _describe_wait(controller), tuple(controller.engine.clocks))
         if (end := self._end_of(job_id)) is None:
             return ProgramProgress("waiting", self._describe_running_job(key))
-        clocks: tuple[int, ...] = ()
         with suppress(JobFailed):
-            clocks = applied_steps(await jobs.find(job_id))
-        return ProgramProgress(end.status, end.reason, clocks)
+            if (state := applied_state(await jobs.find(job_id))) is not None:
+                return ProgramProgress(
+                    end.status, end.reason, tuple(each.clock for each in state.shards), state.version
+                )
+        return ProgramProgress(end.status, end.reason)
 
     def _describe_running_job(self, key: KeyIdentity) -> str:
         controller = self._running_job(self._jobs.job_list.current_id)

@@ -136,7 +136,7 @@ class Released(_message.Message):
     def __init__(self) -> None: ...
 
 class Begin(_message.Message):
-    __slots__ = ("job_id", "job_json", "version", "term", "changes_json", "total_steps", "best", "source", "owner", "keeps", "most_state_bytes", "is_tentative", "tag")
+    __slots__ = ("job_id", "job_json", "version", "term", "changes_json", "total_steps", "best", "source", "owner", "keeps", "most_state_bytes", "is_tentative", "tag", "result_version")
     class Source(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         SOURCE_UNSPECIFIED: _ClassVar[Begin.Source]
@@ -165,6 +165,7 @@ class Begin(_message.Message):
     MOST_STATE_BYTES_FIELD_NUMBER: _ClassVar[int]
     IS_TENTATIVE_FIELD_NUMBER: _ClassVar[int]
     TAG_FIELD_NUMBER: _ClassVar[int]
+    RESULT_VERSION_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
     version: int
@@ -178,7 +179,8 @@ class Begin(_message.Message):
     most_state_bytes: int
     is_tentative: bool
     tag: str
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., changes_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ..., owner: _Optional[str] = ..., keeps: _Optional[_Mapping[str, bool]] = ..., most_state_bytes: _Optional[int] = ..., is_tentative: bool = ..., tag: _Optional[str] = ...) -> None: ...
+    result_version: int
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., changes_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ..., owner: _Optional[str] = ..., keeps: _Optional[_Mapping[str, bool]] = ..., most_state_bytes: _Optional[int] = ..., is_tentative: bool = ..., tag: _Optional[str] = ..., result_version: _Optional[int] = ...) -> None: ...
 
 class Commit(_message.Message):
     __slots__ = ()

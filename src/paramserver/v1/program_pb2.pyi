@@ -35,7 +35,7 @@ class PollProgramRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PollProgramResponse(_message.Message):
-    __slots__ = ("state", "reason", "clocks", "rollback")
+    __slots__ = ("state", "reason", "clocks", "rollback", "version")
     class ClocksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -47,11 +47,13 @@ class PollProgramResponse(_message.Message):
     REASON_FIELD_NUMBER: _ClassVar[int]
     CLOCKS_FIELD_NUMBER: _ClassVar[int]
     ROLLBACK_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     state: _common_pb2.JobState
     reason: str
     clocks: _containers.ScalarMap[int, int]
     rollback: _common_pb2.Rollback
-    def __init__(self, state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., clocks: _Optional[_Mapping[int, int]] = ..., rollback: _Optional[_Union[_common_pb2.Rollback, _Mapping]] = ...) -> None: ...
+    version: int
+    def __init__(self, state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., clocks: _Optional[_Mapping[int, int]] = ..., rollback: _Optional[_Union[_common_pb2.Rollback, _Mapping]] = ..., version: _Optional[int] = ...) -> None: ...
 
 class StopProgramRequest(_message.Message):
     __slots__ = ("job_id", "reason", "user", "leaving_rank")
