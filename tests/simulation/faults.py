@@ -44,6 +44,7 @@ class Faults:
         #: These hosts lose power right after the next acknowledgement to the client or a worker.
         self._power_cut_hosts: list[Host] = []
         self._sets_in_round = False
+        self._resets_in_pause: list[Callable[[], None]] = []
         self._is_over = False
         self._postpone_healing()
 
@@ -65,6 +66,16 @@ class Faults:
             self._sets_in_round = False
             self.count("set")
             self._world.client.start(self._world.current_user.set_policy())
+
+    def on_pause(self) -> None:
+        """Let a worker reconnect while the coordinator waits for its followers, whose answers are late."""
+        if not self._resets_in_pause or self._is_over:
+            return
+        world = self._world
+        self._resets_in_pause.pop()()
+        for connection in world.network.connections:
+            if connection.processes[0] is world.hosts[0].process:
+                connection.to_client.stall(self._rng.random() * (0.2 + 30 * world.scenario.latency_s))
 
     def count(self, kind: str) -> None:
         """Record that a fault strikes now."""
@@ -212,12 +223,7 @@ class Faults:
             case "reset worker":
                 self._reset(fault, worker.process)
             case "reset worker while servers wait":
-                scenario = self._world.scenario
-                stall_s = 0.1 + 16 * scenario.latency_s + 4 * scenario.compute_s
-                for connection in self._world.network.connections:
-                    if connection.processes[0] is self._world.hosts[0].process:
-                        connection.to_server.stall(stall_s)
-                self._after(self._rng.random() * stall_s / 2, partial(self._reset, fault, worker.process))
+                self._resets_in_pause.append(partial(self._reset, fault, worker.process))
 
     def _reset(self, fault: Fault, process: Process | None) -> None:
         """Break a connection that this process has opened; for None, any connection."""

@@ -143,14 +143,28 @@ WEIGHTED = Focus(modes=("async",), weighted=(True,), partitions=(1, 2, 2, 3))
 #: Programs that end after a number of updates.
 UPDATES = replace(PROGRAMS, modes=("async",), weighted=(False, True), partitions=(1, 2, 2, 3))
 
+#: Jobs follow each other and are extended. Faults often meet these requests.
+LIVES = Focus(
+    favoured=("fill disk", "fill disk", "fail disk", "stop job") * 10,
+    triggers=("update", "update", "request"),
+    second_job=0.6,
+    extends=0.8,
+    partitions=(1, 2, 2, 3),
+)
+
+#: Several servers wait for each other in every update, and workers reconnect.
+RECONNECTS = Focus(favoured=("reset worker while servers wait",) * 40, partitions=(2, 2, 3), asks=1.0)
+
+_ORDINARY = (
+    *(ALL, PROGRAMS, SUMS, SITES, UPDATES, LIVES, RECONNECTS, WEIGHTED),
+    *(ALL, PROGRAMS, SUMS, replace(SITES, modes=("async", "sync"), weighted=(True,))),
+    *(SPEEDS, replace(LIVES, ranks=PROGRAMS.ranks), replace(RECONNECTS, ranks=PROGRAMS.ranks), ALL),
+)
+
 
 def focus_of(seed: int) -> Focus:
-    """Return the default focus of a seed."""
-    if seed % 8 == 2:
-        return (WEIGHTED, UPDATES, replace(SITES, modes=("async",), weighted=(True,)), UPDATES)[seed // 8 % 4]
-    if seed % 16 == 5:
-        return SPEEDS
-    return {0: PROGRAMS, 1: SUMS, 4: PROGRAMS, 5: SUMS, 7: SITES}.get(seed % 8, ALL)
+    """Return the focus of an ordinary seed."""
+    return _ORDINARY[seed % len(_ORDINARY)]
 
 
 _CRASHES = ("kill server", *("kill server while it writes",) * 4)
@@ -343,6 +357,7 @@ ROUND_SWITCHES = replace(
 #: Power is lost soon after a switch and before the first snapshot, so the job restarts from the beginning.
 RESTARTS_FROM_SCRATCH = replace(
     SERVER_SWITCHES,
+    triggers=("phase",),
     faults=("set", "cut power after a promise", "cut power after a promise"),
     compute_s=(0.3,),
     disk_s=(0.05,),
@@ -383,7 +398,13 @@ SHORT_JOBS = Focus(
 #: Connections break repeatedly during the only step of a job.
 RESETS_IN_ONLY_STEP = replace(SHORT_JOBS, faults=("reset",), fault_counts=(30,), steps=(1,))
 #: A server dies repeatedly while it writes the last snapshot of a one-step job.
-KILLS_IN_LAST_SNAPSHOT = replace(SHORT_JOBS, faults=("kill server while it writes",), fault_counts=(30,), steps=(1,))
+KILLS_IN_LAST_SNAPSHOT = replace(
+    SHORT_JOBS,
+    faults=("kill server while it writes", "kill server"),
+    triggers=("phase",),
+    fault_counts=(5,),
+    steps=(1,),
+)
 #: Workers push sums, and nothing goes wrong.
 FAULTLESS_SUMS = replace(SUMS, fault_counts=(0,), workers=(2, 3), shards=(8,), unreliable=0.0)
 #: The policy changes while sums are computed or wait in their round.
@@ -415,7 +436,34 @@ UNRELIABLE_SUMS = replace(
 )
 #: Workers that push sums to several servers die or freeze.
 SUMS_WITH_WORKER_FAULTS = replace(FAULTLESS_SUMS, faults=_WORKERS, fault_counts=(8, 12), partitions=(2, 3))
-
+#: Ranks with `repeat=False` are away while servers crash and restart.
+ABSENT_RANKS = replace(
+    UPDATES,
+    ranks=(True,),
+    cannot_repeat=1.0,
+    weighted=(False,),
+    durabilities=("snapshot",),
+    faults=("freeze worker", "kill server", "terminate server"),
+    lasting_s=(1.0,),
+    shards=(2, 3),
+    snapshot_every_s=(4.0,),
+    unreliable=0.0,
+    partitions=(1, 1, 2),
+)
+#: Two jobs are stopped, resumed and extended, while disks fill up and servers die.
+JOB_CHANGES = Focus(
+    durabilities=("snapshot", "snapshot", "log"),
+    faults=("stop job", "fill disk", "fail disk", "kill server while it writes", "cut power while it writes"),
+    triggers=("request", "request", "phase", "update"),
+    second_job=1.0,
+    extends=1.0,
+    shards=(1, 2),
+    steps=(2, 3),
+    unreliable=0.0,
+    partitions=(1, 2, 2, 3),
+)
+#: The same with programs.
+PROGRAM_CHANGES = replace(JOB_CHANGES, ranks=(True, False))
 
 #: Every focus by its name. Each one also runs without a planted error.
 NAMED = {name: value for name, value in dict(globals()).items() if isinstance(value, Focus)}

@@ -9,11 +9,11 @@ import pytest
 
 from paramserver.server.controller.controller import Controller, Resumption
 from paramserver.server.engine import events as ev
-from paramserver.server.jobs.followers import begin_on_remotes, release_remotes
+from paramserver.server.jobs.followers import begin_on_remotes
 from paramserver.snapshots.engine_state import ValidationState
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import NotReady, Unreachable
+from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
 
@@ -85,14 +85,13 @@ def test_a_job_that_is_being_replaced_sends_no_more_commands() -> None:
     async def scenario() -> None:
         run, sent = controller(Remote()), []
         answer = waiting(run)
-        released = asyncio.create_task(release_remotes(run))
-        await asyncio.sleep(0)
         # The command is queued before the job is replaced, and would be sent afterwards.
         asked = run.inbox.between_events(lambda: sent.append("command"))
         answer.set_result(pb.FollowResponse())
-        await released
+        run.inbox.close(Unreachable("the server is starting a job"))
+        await asyncio.sleep(0)
         for late in (asked, run.inbox.until_handled()):
-            with pytest.raises(NotReady, match="job j has made room"):
+            with pytest.raises(Unreachable, match="starting a job"):
                 await late
         assert not sent
 

@@ -185,8 +185,14 @@ def test_the_snapshot_that_leads_to_the_common_version_is_kept(tmp_path: Path) -
         directory.save(snapshot(version))
     # All servers rolled back to version 9 through their logs.
     directory.save(snapshot(12), common=9)
+    assert kept(directory) == [12, 6, 4]
+    directory.confirm()
     assert kept(directory) == [12, 6]
-    directory.save(snapshot(15), common=12)
+    # While the coordinator cannot write, the follower's attempts do not pile up.
+    for version in (13, 14, 15):
+        directory.save(snapshot(version), common=12)
+        assert kept(directory) == [version, 12, 6]
+    directory.confirm()
     assert kept(directory) == [15, 12]
     directory.close()
 

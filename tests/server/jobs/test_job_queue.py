@@ -315,7 +315,7 @@ def test_the_queue_checks_the_owner_of_an_id_that_was_free_when_the_request_arri
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize(("owner", "step"), [(JobKinds, "new_controller"), (Followers, "move_to")])
+@pytest.mark.parametrize(("owner", "step"), [(JobKinds, "new_controller"), (Followers, "prepare")])
 @pytest.mark.parametrize("error", [MemoryError(), OverflowError()])
 def test_a_job_that_cannot_start_for_an_unexpected_reason_fails_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: type, step: str, error: Exception

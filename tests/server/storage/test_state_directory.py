@@ -204,8 +204,10 @@ def test_clearing_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
                 os, "fsync", lambda fd: synced.append((os.readlink(f"/proc/self/fd/{fd}"), sorted(listing(tmp_path))))
             )
             directory.clear()
-        # The directory is synced when only its marker file is left.
-        assert synced == [(str(tmp_path), ["server.json"])]
+        # The result is durable first. The directory is synced again when only its marker file is left.
+        assert [path for path, _ in synced] == [str(tmp_path / "finished"), str(tmp_path), str(tmp_path)]
+        assert [len(files) for _, files in synced[:2]] == [2, 2]
+        assert synced[-1][1] == ["server.json"]
         directory.save(snapshot(8))
         for where in ("pathlib.Path.unlink", "os.fsync"):
             with monkeypatch.context() as patch:
@@ -325,6 +327,8 @@ def test_a_snapshot_number_is_not_reused_after_a_failed_directory_sync(
     with opened(tmp_path) as directory:
         with monkeypatch.context() as patch:
             patch.setattr(os, "fsync", fail_on_directories)
+            # The files cannot be removed either.
+            patch.setattr(Path, "unlink", lambda *_, **__: None)
             for version in range(7):
                 with pytest.raises(StateError, match="Input/output error"):
                     directory.save(snapshot(version))
