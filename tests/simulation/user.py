@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
+import os
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -66,7 +68,8 @@ class User:
                 continue
             self.has_seen_end = True
             if state == "done" and extended is not None:
-                await self._continue(extended)
+                if not await self._continue(extended):
+                    return
                 extended = None
                 world.situations.counts["a job is extended"] += 1
             elif state == "abandoned" or (state != "done" and self.life.resumes):
@@ -86,7 +89,7 @@ class User:
         self._world.promised(f"{self.job_id} is accepted")
 
     async def _continue(self, longer: Job | None) -> bool:
-        """Extend the job or, for None, resume it. Return False if it has failed before it saved an update."""
+        """Extend the job or, for None, resume it. Return False if none of its updates was ever saved."""
         await asyncio.sleep(self._world.rng.choice((0.0, 0.1, 1.0)))
         self.oracle.continuing()
         text = "" if longer is None else longer.to_json()
@@ -95,8 +98,9 @@ class User:
         else:
             request = pb.SubmitRequest(job_id=self.job_id, job_json=text)
             if not (await self._insist("Resume", pb.ResumeRequest(job=request))).resumed:
-                if self.oracle.promised_version or not self.oracle.has_failed:
+                if self.oracle.promised_version or not (self.oracle.has_failed or longer):
                     self._world.state_is_unusable(f"the server has no state from which {self.job_id} could continue")
+                self.oracle.submitted = False
                 return False
         self.oracle.continued_at = self._world.clock.now
         self.oracle.job = longer or self.oracle.job
@@ -170,7 +174,8 @@ class User:
         elif status.cause == "abandoned":
             # Any of its workers may resume it.
             return "abandoned"
-        elif not status.disk_error:
+        elif not any(os.strerror(number) in status.disk_error for number in (errno.ENOSPC, errno.EIO)):
+            # Only a job that ends on a full or faulty disk may be reported without being saved.
             oracle.promise_end(status.state, status.version, world.clock.now)
         world.promised(f"{self.job_id} is {status.state} at version {status.version}: {status.reason}")
         return status.state
