@@ -84,6 +84,7 @@ test-rest: $(call with,test lint notebooks pytorch) ## directly after `make test
 test-all: $(call with,test lint notebooks browser frameworks) ## all tests that need no Docker, Kubernetes, Wine or GPU, and 1,000 simulated runs (45 minutes)
 	$(PYTEST) -n 3 -ra --durations=50 -m 'not ($(SEPARATE))' --hypothesis-profile=random
 	$(BIN)/python -m tests.simulation --seeds 1000
+	$(BIN)/python -m tests.simulation --focus each --seeds 5
 
 SEEDS ?= 10000
 FIRST ?= 0

@@ -165,3 +165,32 @@ def test_a_rate_that_is_set_before_the_first_update_survives_another_job(address
         count(address, "between")
         client.resume("early")
     assert count(address, "early") == ([0, 1, 2, 3, 4], 2.5)
+
+
+@pytest.mark.parametrize("servers", [1, 2])
+def test_with_repeat_false_each_key_repeats_no_step_or_is_refused(cluster: Cluster, servers: int) -> None:
+    address = Servers(cluster, servers).addresses
+    changes = [{"staleness": 1}, {"table_max_rows": 100}, {"table_max_age": 100}, {"learning_rate": 2}]
+    settings = {"init": {"w": np.zeros(5)}, "tables": {"t": ps.Table(1)}, "mode": "ssp", "steps": 4, "repeat": False}
+    with ps.Client(address) as client, connect(address, "job", **settings) as server:
+        for batch, step in enumerate(server.steps()):
+            assert step == batch
+            server.pull()
+            client.set("job", **changes[batch])
+            with pytest.raises(ps.RequestError, match=r"max_delay cannot be set.* repeat=False"):
+                client.set("job", max_delay=1)
+            server.push({"w": -np.eye(5)[batch]})
+        assert server.pull()["w"].tolist() == [1, 1, 1, 2, 0]
+
+
+def test_repeat_false_and_backup_workers_are_refused_in_either_order(cluster: Cluster) -> None:
+    address = Servers(cluster, 1).addresses
+    with ps.Client(address) as client:
+        with connect(address, "job", workers=2, repeat=False), pytest.raises(ps.RequestError, match="repeat=False"):
+            client.set("job", backup_workers=1)
+        until(lambda: not client.status().workers, "the worker to leave")
+        client.set("job", backup_workers=1)
+        with pytest.raises(ps.RequestError, match="paramserver set --backup-workers 0"):
+            connect(address, "job", workers=2, repeat=False)
+        client.set("job", backup_workers=0)
+        connect(address, "job", workers=2, repeat=False).close()

@@ -10,11 +10,13 @@ import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.pull_push.calls import Calls
 from paramserver.snapshots.files import snapshot_files
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 from tests.support.processes.servers import Servers, kill, partitioned
+from tests.support.storage.disk_faults import flip
 from tests.support.storage.file_size_limit import resource_limit
-from tests.support.workloads.counting import ONE, connect, in_thread, total
+from tests.support.workloads.counting import ONE, connect, count, in_thread, total
 from tests.support.workloads.partition_job import slow_job
 
 pytestmark = pytest.mark.long
@@ -212,3 +214,68 @@ def test_a_failed_job_that_is_resumed_after_another_job_says_so(cluster: Cluster
     with ps.Client(servers.addresses) as client:
         client.resume("job")
     assert "has gone back from step 5 to the saved step 2" in cluster.logs()
+
+
+def test_one_damaged_snapshot_is_survived_after_a_save_that_only_the_follower_completed(cluster: Cluster) -> None:
+    servers = Servers(cluster, 2, keep=True)
+    for _ in range(2):
+        push(servers, 1)
+        checkpoint(servers)
+    until(lambda: len(snapshot_files(cluster.folder / "state-1")) == 2, "the follower to remove its third snapshot")
+    resource_limit(servers.coordinator.process.pid, 100_000)
+    push(servers, 1)
+    with pytest.raises(ps.RequestError, match="File too large"):
+        checkpoint(servers)
+    flip(snapshot_files(cluster.folder / "state-0")[-1])
+    servers.kill(0)
+    assert total(servers.addresses, "job") == 1
+
+
+def test_a_rank_gets_the_exception_if_others_have_finished_the_job_without_its_pushes(cluster: Cluster) -> None:
+    servers = Servers(cluster, 1, keep=True)
+    settings = {"mode": "async", "workers": 2, "steps": None, "updates": 9, "repeat": False}
+    absent = connect(servers.addresses, "job", **settings)
+    next(absent.steps())
+    checkpoint(servers)
+    absent.push(ONE)
+    servers.kill(0)
+    count(servers.addresses, "job", rank=1, **settings)
+    with pytest.raises(ps.RolledBack, match="the job has ended without the push of step 0"), absent:
+        next(absent.steps())
+
+
+def test_a_late_report_of_an_old_rollback_does_not_end_the_loop_of_a_newer_rank(cluster: Cluster) -> None:
+    servers = Servers(cluster, 1, keep=True)
+    settings = {"mode": "async", "workers": 2, "steps": None, "repeat": False}
+    late = connect(servers.addresses, "job", rank=1, **settings)
+    next(late.steps())
+    checkpoint(servers)
+    for _ in range(5):
+        late.push(ONE)
+        next(late.steps())
+    servers.kill(0)
+    with connect(servers.addresses, "job", **settings) as newer:
+        for step in islice(newer.steps(), 4):
+            if step == 1:
+                assert servers.stop(0) == 0
+                servers.start(0)
+            if step == 2:
+                with pytest.raises(ps.RolledBack), late:
+                    late.push(ONE)
+            newer.push(ONE)
+    assert total(servers.addresses, "job") == 4
+
+
+def test_a_rollback_just_before_a_rank_reads_the_result_does_not_give_it_an_older_theta(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    servers, read = Servers(cluster, 1, keep=True), Calls.read
+
+    def read_after_damage(*arguments: Any) -> Any:
+        monkeypatch.setattr(Calls, "read", read)
+        flip(snapshot_files(cluster.folder / "state-0")[-1])
+        servers.kill(0)
+        return read(*arguments)
+
+    monkeypatch.setattr(Calls, "read", read_after_damage)
+    assert count(servers.addresses, "job", steps=3) == ([0, 1, 2] * 2, 3)

@@ -101,7 +101,7 @@ def draw(rng: Random, focus: Focus) -> Scenario:
     jobs = [draw_job(rng, focus, sites, number, durability, partitions) for number in range(1, count + 1)]
     if focus.ranks:
         has_ranks = rng.choice(focus.ranks)
-        jobs = [_as_program(job, has_ranks, rng, focus) for job in jobs]
+        jobs = [as_program(job, has_ranks, rng, focus) for job in jobs]
     scenario = Scenario(
         lives=tuple(_draw_life(rng, focus, job, jobs[0]) for job in jobs),
         workers=sum(rng.choice(focus.workers) for _ in range(sites or 1)),
@@ -165,7 +165,7 @@ def _draw_life(rng: Random, focus: Focus, job: Job, first: Job) -> Life:
     return life._replace(job=job.model_copy(update={"train": shorter}), extended=job)
 
 
-def _as_program(job: Job, has_ranks: bool, rng: Random, focus: Focus) -> Job:
+def as_program(job: Job, has_ranks: bool, rng: Random, focus: Focus) -> Job:
     """Return the job of a program with the same ledger, and with those settings that a program can have."""
     shape = Shape(job)
     settings = settings_of(job) | {"seed": shape.number}

@@ -7,10 +7,13 @@ import re
 import pytest
 
 from tests.simulation.mutations import MUTATIONS, Mutation, mutated
+from tests.simulation.oracle import Undecided
 from tests.simulation.world import World
 
 #: A bug must be found within this many seeds. Most appear in more than a tenth of the runs of their focus.
 SEEDS = 100
+#: The same for a bug that ordinary seeds must find.
+ORDINARY_SEEDS = 1000
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
@@ -22,17 +25,20 @@ def test_the_simulation_finds_each_mutation(mutation: Mutation) -> None:
 
 
 def _first_broken(mutation: Mutation) -> int:
+    seeds = ORDINARY_SEEDS if mutation.focus is None else SEEDS
     with mutated(mutation):
-        for seed in (mutation.seed, *range(SEEDS)):
+        for seed in (mutation.seed, *range(seeds)):
             try:
                 World(seed, focus=mutation.focus).run()
+            except Undecided:
+                continue
             except Exception as error:
                 print(f"seed {seed}: {type(error).__name__}: {error}")
                 # After a renaming, the planted code may simply be invalid.
                 if re.search("NameError|AttributeError|TypeError", repr(error)):
                     raise
                 return seed
-    pytest.fail(f"{SEEDS} seeds find nothing wrong")
+    pytest.fail(f"{seeds} seeds find nothing wrong")
 
 
 def test_every_mutation_matches_the_source_code() -> None:

@@ -5,29 +5,37 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 
 import pytest
 
-from tests.simulation.mutations import (
+from tests.simulation.disk import Disk
+from tests.simulation.focuses import (
     FAULTLESS_SUMS,
+    JOB_CHANGES,
+    NAMED,
     SITES_COME_AND_GO,
+    SPEEDS,
     SUM_SWITCHES,
     SUMS_WITH_WORKER_FAULTS,
     UNRELIABLE_SUMS,
 )
-from tests.simulation.scenario import SPEEDS
-from tests.simulation.situations import SITUATIONS
+from tests.simulation.loop import Clock, Process
+from tests.simulation.reach import IN_TRAINING, KINDS, MIN_SHARES, NO_VERDICT, Reach
+from tests.simulation.seeds import Seed, run_one
+from tests.simulation.situations import LIFE_SITUATIONS, SITUATIONS
 from tests.simulation.world import World
 
-#: These seeds cover several workers with crashes, a log with switches, an unreliable network, several servers,
-#: sums, sites, and a program.
-TRACED_SEEDS = (6, 46, 43, 26, 70, 1, 7, 152)
+#: One seed for each focus of the ordinary seeds.
+TRACED_SEEDS = range(16)
 
 
 #: Where each of the rarer situations is likely.
 LIKELY_IN = {
+    **dict.fromkeys(LIFE_SITUATIONS, JOB_CHANGES),
     "several sums come in one message": replace(
         FAULTLESS_SUMS, workers=(3,), partitions=(1,), together=1.0, has_rows=0.0
     ),
@@ -79,3 +87,41 @@ def test_a_seed_gives_the_same_trace_in_every_process(tmp_path: Path) -> None:
     one, other = (process.communicate()[0] for process in processes)
     assert one.count(b"\n") > 10 * len(TRACED_SEEDS)
     assert one == other
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("focus", NAMED)
+def test_each_named_focus_passes_without_a_planted_error(focus: str) -> None:
+    assert not run_one(Seed(0, focus)).violation
+
+
+def test_a_reach_that_has_dropped_is_reported() -> None:
+    reach = Reach(1000, Counter(dict.fromkeys(MIN_SHARES, 800)), Counter(KINDS), Counter(SITUATIONS))
+    assert reach.shortfalls() == []
+    reach.seeds_that.update({IN_TRAINING: -1, NO_VERDICT: 10})
+    del reach.strikes["cut power"]
+    assert reach.shortfalls() == [
+        "fewer than 80% of the seeds have a fault during training",
+        "at least 1% of the seeds have no verdict",
+        "'cut power' never strikes during training",
+    ]
+
+
+def test_a_fault_before_the_first_update_does_not_count_as_one_during_training() -> None:
+    world = World(0, focus=replace(FAULTLESS_SUMS, faults=("kill worker",), fault_counts=(1,)))
+    (fault,) = world.scenario.faults
+    world.scenario = replace(world.scenario, faults=(fault._replace(trigger="phase", count=2, delay_s=0.0),))
+    world.run()
+    assert (world.faults.at_start, world.faults.in_training) == ({"kill worker": 1}, {})
+
+
+def test_a_power_cut_can_still_lose_what_a_killed_process_had_not_synced() -> None:
+    def survives(seed: int) -> bool:
+        disk, clock = Disk(lambda: 0.0), Clock()
+        Process("writer", clock, lambda: 0.0).run(lambda: disk.open("/file", write=True).write(b"data"))
+        disk.process_died(clock.now)
+        assert b"data" in disk.content.files.values()
+        disk.power_lost(clock.now, Random(seed))
+        return b"data" in disk.content.files.values()
+
+    assert {survives(seed) for seed in range(20)} == {False, True}

@@ -59,27 +59,28 @@ class User:
     async def live(self) -> None:
         """Submit the job, and continue it until the user is content with its end."""
         world, extended = self._world, self.life.extended
-        await self._submit()
+        await self.submit()
         while True:
-            state = await self._watch()
+            state = await self.watch()
             if state == "lost":
                 self.oracle.submitted = False
-                await self._submit()
+                await self.submit()
                 continue
             self.has_seen_end = True
             if state == "done" and extended is not None:
-                if not await self._continue(extended):
+                if not await self.resume(extended):
                     return
                 extended = None
                 world.situations.counts["a job is extended"] += 1
             elif state == "abandoned" or (state != "done" and self.life.resumes):
-                if not await self._continue(None):
+                if not await self.resume(None):
                     return
                 world.situations.counts["a job is resumed"] += 1
             else:
                 return
 
-    async def _submit(self) -> None:
+    async def submit(self) -> None:
+        """Submit the job until it is accepted."""
         text = self.life.job.to_json()
         if self.life.job.program is None:
             await self._insist("Submit", pb.SubmitRequest(job_id=self.job_id, job_json=text))
@@ -88,7 +89,7 @@ class User:
         self.oracle.submitted = True
         self._world.promised(f"{self.job_id} is accepted")
 
-    async def _continue(self, longer: Job | None) -> bool:
+    async def resume(self, longer: Job | None) -> bool:
         """Extend the job or, for None, resume it. Return False if none of its updates was ever saved."""
         await asyncio.sleep(self._world.rng.choice((0.0, 0.1, 1.0)))
         self.oracle.continuing()
@@ -141,7 +142,7 @@ class User:
             self._world.tell(f"client: {method} of {self.job_id}: {error.code().name}: {error.details()}")
             raise
 
-    async def _watch(self) -> str:
+    async def watch(self) -> str:
         """Watch the job to its end, and return its state, "abandoned" or "lost"."""
         step = 0
         while True:

@@ -10,6 +10,7 @@ import pytest
 from paramserver.server.controller.controller import Controller, Resumption
 from paramserver.server.engine import events as ev
 from paramserver.server.jobs.followers import begin_on_remotes
+from paramserver.server.partition.worker_session import Session
 from paramserver.snapshots.engine_state import ValidationState
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
@@ -53,6 +54,32 @@ def test_the_initial_theta_of_a_dead_worker_does_not_block_a_new_worker_of_the_s
     run.feed(ev.Joined("w0"))
     run.feed(ev.Pulled("w0"))
     assert run.engine.workers["w0"].assignment_count
+
+
+def test_a_pull_of_an_old_stream_is_not_answered_on_the_new_one() -> None:
+    async def scenario() -> None:
+        run, grants = controller(Remote()), []
+        run.feed(ev.Joined("a"))
+        answer = waiting(run)
+        run.feed(ev.Pulled("a"))
+        run.sessions["a"] = Session(pb.Join(worker="a"), on_grant=grants.append)
+        run.feed(ev.Joined("a"))
+        answer.set_result(pb.FollowResponse())
+        await run.inbox.until_handled()
+        assert not grants
+        run.feed(ev.Pulled("a"))
+        assert len(grants) == 1
+
+    asyncio.run(scenario())
+
+
+def test_a_held_pull_ends_when_its_worker_joins_again() -> None:
+    run = controller(Remote())
+    run.feed(ev.Joined("a"))
+    run.feed(ev.Initialised("a", 0, run.engine.shards[0].term))
+    run.feed(ev.Pulled("a"))
+    run.feed(ev.Joined("a"))
+    assert not run.engine.workers["a"].assignment_count
 
 
 def test_events_wait_for_a_missing_answer_and_keep_their_order() -> None:
@@ -104,5 +131,5 @@ def test_the_best_theta_is_discarded_if_the_servers_hold_different_versions_of_i
 ) -> None:
     run = controller(*(Remote(partition, version) for partition, version in enumerate(kept, start=1)))
     run.engine.validation.state = ValidationState(step=6, version=6, best_version=5, best_loss=0.1)
-    asyncio.run(begin_on_remotes(run, {}, 0, 8))
+    asyncio.run(begin_on_remotes(run, pb.Begin()))
     assert run.engine.validation.state.best_version == best

@@ -435,3 +435,13 @@ def test_an_existing_folder_becomes_private(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     StateDirectory(tmp_path).close()
     assert stat.S_IMODE(tmp_path.stat().st_mode) == 0o700
+
+
+def test_a_folder_that_a_killed_server_has_made_is_synced_by_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state, synced = tmp_path / "new" / "state", []
+    state.mkdir(parents=True)
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.readlink(f"/proc/self/fd/{fd}")))
+    with opened(state):
+        assert {str(tmp_path), str(state.parent)} <= {*synced}

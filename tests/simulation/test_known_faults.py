@@ -1,0 +1,164 @@
+"""Faults that seeds have found. Each test arranges its situation step by step, so it does not depend on the drawing."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import gc
+import itertools
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import pytest
+
+from tests.simulation.focuses import Focus
+from tests.simulation.host import Host
+from tests.simulation.scenario import Life, Scenario, as_program, draw_job
+from tests.simulation.user import User
+from tests.simulation.world import World
+
+pytestmark = pytest.mark.ci
+
+STEPS = 4
+PLAIN = Focus(
+    modes=("async",), shards=(1,), steps=(STEPS,), snapshot_every_s=(1000.0,), asks=0.0, validates=0.0, has_rows=0.0
+)
+
+
+def new_world(servers: int, durability: str = "snapshot", workers: int = 1, **changes: Any) -> World:
+    """Return a world with two users and no faults. With `workers=0`, the only worker comes after two seconds."""
+    jobs = [draw_job(Random(0), PLAIN, 0, number, durability, servers) for number in (1, 2)]
+    scenario = Scenario(
+        lives=tuple(Life(job, None, math.inf, resumes=False, may_repeat=True) for job in jobs),
+        workers=workers,
+        faults=(),
+        latency_s=0.001,
+        compute_s=0.1,
+        disk_s=0.001,
+        chunk_bytes=1 << 20,
+        unreliable=False,
+        keeps_names=True,
+        partitions=servers,
+    )
+    return World(0, print, PLAIN, replace(scenario, **changes))
+
+
+async def until(condition: Callable[[], Any]) -> None:
+    while not condition():
+        await asyncio.sleep(0.001)
+
+
+def restart(host: Host, power: bool = False) -> None:
+    host.kill(power)
+    host.start_in(0.1)
+
+
+async def stop_after(world: World, user: User, updates: int) -> None:
+    await user.submit()
+    await until(lambda: world.faults.progress["update"] >= updates)
+    await user.stop()
+    assert await user.watch() == "stopped"
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.parametrize("change", ["resume before the first θ", "start the next job", "resume an earlier job"])
+def test_a_power_cut_at_any_write_of_a_change_of_job_loses_nothing(change: str, victim: int) -> None:
+    has_theta = change != "resume before the first θ"
+    cuts = []
+
+    async def script(world: World) -> None:
+        first, second = world.users
+        host = world.hosts[victim]
+        await stop_after(world, first, 2 if has_theta else 0)
+        if change == "resume an earlier job":
+            await second.live()
+        host.trap = len(cuts), lambda: cuts.append(restart(host, power=True))
+        user = second if change == "start the next job" else first
+        await (user.submit() if user is second else user.resume(None))
+        host.trap = None
+        assert await user.watch() == "done"
+
+    for runs in itertools.count(1):
+        new_world(2, workers=int(has_theta)).run(script)
+        if len(cuts) < runs:
+            break
+    assert len(cuts) > 5
+
+
+def test_a_follower_does_not_call_a_version_saved_that_the_coordinator_never_wrote() -> None:
+    async def script(world: World) -> None:
+        (user, _), (first, follower) = world.users, world.hosts
+        await user.submit()
+        await until(lambda: world.faults.progress["update"] == 2)
+        world.workers.alive[0].process.stop()
+        await asyncio.sleep(0.5)
+        first.trap = 0, lambda: first.kill(power=False)
+        await user.checkpoint()
+        assert "has reached version 2, but the updates after version 0 are not saved" in await follower.jobs.close()
+        first.start()
+
+    new_world(2).run(script)
+
+
+@pytest.mark.parametrize("servers", [1, 2])
+def test_a_result_that_was_recovered_from_the_log_outlasts_the_next_job(servers: int) -> None:
+    async def script(world: World) -> None:
+        (user, other), first = world.users, world.hosts[0]
+        await user.submit()
+        await until(lambda: world.faults.progress["update"] == STEPS - 1)
+        # The log can still be written, but not the last snapshot.
+        first.disk_fault = lambda operation: errno.EIO * (operation == "rename")
+        assert await user.watch() == "done"
+        first.disk_fault = None
+        restart(first)
+        await other.live()
+        assert user.oracle.promised_version == STEPS
+
+    # A program ends with its last update. Other jobs score their result first, which leads to another snapshot.
+    jobs = [as_program(job, True, Random(0), PLAIN) for job in new_world(servers, "log").scenario.jobs]
+    new_world(servers, lives=tuple(Life(job, None, math.inf, False, True) for job in jobs)).run(script)
+
+
+def test_a_job_without_parameters_is_resumed_while_the_next_job_takes_its_place() -> None:
+    async def script(world: World) -> None:
+        user, other = world.users
+        await user.submit()
+        await other.submit()
+        # The next job waits while a client reads this one.
+        world.coordinator.readers.reserve_result()
+        await user.stop()
+        assert world.coordinator.controller.job_id == user.job_id
+        assert await user.resume(None)
+        assert await user.watch() == "done"
+
+    new_world(1, workers=0).run(script)
+
+
+def test_a_client_is_told_to_read_again_if_a_follower_has_lost_its_copy_of_theta() -> None:
+    async def script(world: World) -> None:
+        user = world.users[0]
+        await user.live()
+        (commands,) = (each for each in world.network.connections if each.processes[0] is world.hosts[0].process)
+        commands.to_server.stall(1.0)
+        world.clock.at(world.clock.now + 0.5, None, commands.reset)
+        assert not await user.export()
+        assert await user.export()
+
+    new_world(2).run(script)
+
+
+def test_a_run_that_ends_during_a_pull_keeps_its_verdict() -> None:
+    async def script(world: World) -> None:
+        await world.users[0].live()
+        world.hosts[1].process.stop()
+        world.client.start(world.users[0].export())
+        await asyncio.sleep(1.0)
+        world.broken.append("the verdict")
+
+    with pytest.raises(AssertionError, match=r"^the verdict$"):
+        new_world(2).run(script)
+    # An unfinished generator would raise a warning here, which is an error in the tests.
+    gc.collect()
