@@ -22,32 +22,22 @@ def snapshots(cluster: Cluster) -> set[Path]:
     return {*cluster.folder.glob("state-*/**/*.safetensors")}
 
 
-@pytest.mark.parametrize("full", [0, 1])
-@pytest.mark.parametrize("refused", ["job", "other"])
+@pytest.mark.parametrize(("size", "full"), [(1, 0), (2, 0), (2, 1)])
+# With 100 kB, the list of jobs still fits, and must not remember the refused length.
+@pytest.mark.parametrize(("refused", "limit"), [("job", 100_000), ("other", 500)])
 def test_a_request_that_is_refused_for_a_full_disk_leaves_the_model_as_it_was(
-    cluster: Cluster, full: int, refused: str
+    cluster: Cluster, size: int, full: int, refused: str, limit: int
 ) -> None:
-    servers = Servers(cluster, 2, keep=True)
-    count(servers.addresses, "job")
-    resource_limit(servers.controls[full].process.pid, 500)
-    with pytest.raises(ps.RequestError, match="File too large"):
-        count(servers.addresses, refused, steps=7)
-    assert total(servers.addresses, "job") == 5
-    servers.kill(full)
-    assert count(servers.addresses, "job", steps=7) == ([5, 6], 7)
-    assert not [*cluster.folder.glob("state-*/staged-*")]
-
-
-def test_a_refused_length_is_not_remembered_after_a_restart(cluster: Cluster) -> None:
-    servers = Servers(cluster, 1, keep=True)
-    rows = {"t.keys": np.arange(4000), "t.rows": np.ones((4000, 8))}
+    servers = Servers(cluster, size, keep=True)
+    rows = {"t.keys": np.arange(8000), "t.rows": np.ones((8000, 8))}
     large = {"init": {"w": np.zeros(2), **rows}, "tables": {"t": ps.Table(8)}}
     count(servers.addresses, "job", **large)
-    # The list of jobs fits, but the snapshot does not.
-    resource_limit(servers.coordinator.process.pid, 100_000)
+    resource_limit(servers.controls[full].process.pid, limit)
     with pytest.raises(ps.RequestError, match="File too large"):
-        count(servers.addresses, "job", steps=7, **large)
-    servers.kill(0)
+        count(servers.addresses, refused, steps=7, **large)
+    assert total(servers.addresses, "job") == 5
+    assert not [*cluster.folder.glob("state-*/staged-*")]
+    servers.kill(full)
     assert count(servers.addresses, "job", steps=7, **large) == ([5, 6], 7)
 
 

@@ -336,7 +336,7 @@ class Oracle:
         """Return the clocks once a shard has passed its next step, if that has no data and so makes no version."""
         return tuple(clock + (s == shard and not self.shape.has_data(s, clock)) for s, clock in enumerate(clocks))
 
-    def _weight(self, part: Part, shard: int, version: int) -> float:
+    def _weight(self, part: Part, shard: int, version: int, train: TrainSection) -> float:
         """Return the weight of a shard's gradient. The jobs reduce by sum, so all shards have the same share."""
         if not self.job.train.weighted:
             return 1.0
@@ -344,7 +344,8 @@ class Oracle:
         gap = version - clocks.index(clocks[-1])
         if gap > (self._most_staleness + 2) * self.shape.shards:
             raise self._broken(f"the others have not waited for shard {shard}, which has missed {gap} updates")
-        return 1 / self.shape.shards * gap
+        # A weight reaches its upper limit only after `set` has lowered the staleness.
+        return min(1 / self.shape.shards * gap, train.staleness + 2)
 
     def _check_sum(
         self,
@@ -361,7 +362,7 @@ class Oracle:
         """
         shape, part = self.shape, self.parts[number]
         velocity_before = part.velocities[part.version]
-        weight = self._weight(part, named[0][0], version)
+        weight = self._weight(part, named[0][0], version, train)
         told = shape.views(self._unmoved(before, after, velocity_before, weight))
         gradients: list[Array | None] = [None] * shape.shards
         found = Provenance([], [])
