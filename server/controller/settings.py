@@ -32,7 +32,7 @@ def check_workers(job: Job, sessions: Iterable[Session]) -> None:
         if session.join.cannot_repeat and (name := key_that_drops_pushes(settings_of(job))):
             raise JobError(
                 f"{name} cannot be set, because it drops late pushes, and worker {session.name} has repeat=False: "
-                "connect all workers without repeat=False first"
+                "first reconnect all workers with repeat=True"
             )
 
 

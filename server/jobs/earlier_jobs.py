@@ -52,7 +52,7 @@ class EarlierJobs:
 
     @asynccontextmanager
     async def reusing_id(self, job_id: str) -> AsyncIterator[None]:
-        """Call `remove` for a job that the block submits. The result of a known job stays if the block fails."""
+        """Remove the old result of an id that the block reuses; for a listed job, only after the block succeeds."""
         is_earlier = self._job_list.end_of(job_id) is not None
         if not is_earlier:
             await self.remove(job_id)

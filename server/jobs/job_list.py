@@ -301,7 +301,7 @@ class JobList:
         self.try_to_save()
 
     def try_to_save(self) -> None:
-        """Replace what `prepare_start` has written with the outcome, whether the job has started or was refused."""
+        """Save the list after a job has started or was refused. This overwrites what `prepare_start` wrote."""
         try:
             self._files.write(self.records)
         except StateError as error:

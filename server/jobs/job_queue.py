@@ -252,7 +252,7 @@ class JobQueue:
         return True
 
     async def _resume_without_state(self, job_id: str, job: Job, caller: Caller) -> bool:
-        """Start a job again that has ended before its first step, and return whether it was such a job."""
+        """Resubmit a job if it ended before its first step. Return whether it was resubmitted."""
         if caller.sends_job and job.program is None:
             # The client decides whether its job may start again, and then submits it.
             self._manager.earlier_jobs.forget(job_id)

@@ -11,7 +11,7 @@ from paramserver.wire.job.schema import Job
 
 
 class UnusableState(StateError):
-    """A job has saved updates that cannot be restored. It may continue from a client's copy, but never start again."""
+    """A job has saved updates that cannot be restored. It may continue from a client's copy, but never start over."""
 
     def __init__(self, job: Job, reason: str) -> None:
         place = "run directory" if job.program is None else "name"

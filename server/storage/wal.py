@@ -22,7 +22,6 @@ import os
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from typing import Protocol
 
 from paramserver.server.engine.events import Apply
@@ -104,6 +103,7 @@ class WriteAheadLog:
         #: The timer fires in this turn of the event loop.
         self._is_due = False
         self._writing = False
+        self._finished_groups = 0
         #: Number of callers that wait until everything pending is written.
         self._waiter_count = 0
         #: Version that is durable on each server, this one first.
@@ -228,12 +228,13 @@ class WriteAheadLog:
         self._active = False
 
     async def until_written(self) -> None:
-        """Wait until everything pending is on disk.
+        """Wait until everything pending is on disk. Later entries are not awaited, since they may never stop coming.
 
         Raises:
             StateError: if it cannot be written.
         """
-        await self._write_while(lambda: self._writing or bool(self._pending))
+        last_group = self._finished_groups + self._writing + bool(self._pending)
+        await self._write_while(lambda: self._has_unwritten() and self._finished_groups < last_group)
         if self._errors[0]:
             raise StateError(self._errors[0])
 
@@ -262,14 +263,16 @@ class WriteAheadLog:
 
     async def close(self) -> None:
         """Write the pending entries and close the log. Callers that wait for later versions get an error."""
-        with suppress(StateError):
-            await self.until_written()
+        await self._write_while(self._has_unwritten)
         self._active = False
         self._closed = True
         self._errors[0] = self._errors[0] or "the log was closed"
         self._wake()
         self._thread.shutdown()
         self._writer.close()
+
+    def _has_unwritten(self) -> bool:
+        return self._writing or bool(self._pending)
 
     def _begin_segment(self, continues: bool) -> None:
         version = self._logged_job.engine.version
@@ -333,6 +336,7 @@ class WriteAheadLog:
 
     def _on_written(self, done: asyncio.Future[int]) -> None:
         self._writing = False
+        self._finished_groups += 1
         try:
             self._on_disk[0] = done.result()
         except OSError as error:

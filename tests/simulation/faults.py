@@ -38,7 +38,7 @@ class Faults:
         self.has_killed_one_of_several = False
         #: When the last fault was injected or has struck.
         self.last_at = self._clock.now
-        #: Whether snapshots were damaged beyond what a job is promised to survive.
+        #: Whether snapshots were damaged beyond what a job is guaranteed to survive.
         self.exceeds_guarantees = False
         self._damaged: set[tuple[int, int]] = set()
         #: These hosts lose power right after the next acknowledgement to the client or a worker.
@@ -158,7 +158,7 @@ class Faults:
             self._after(seconds, process.resume)
 
     def _break_disk(self, fault: Fault, host: Host) -> None:
-        """Let all operations fail that need space, or some of every kind. The duration begins with the first error."""
+        """Fail every operation that needs space, or random ones of any kind. The duration begins at the first error."""
         has_struck = False
 
         def error_of(operation: str) -> int:
@@ -179,7 +179,7 @@ class Faults:
         world, first, was_training = self._world, self._world.hosts[0], self._world.is_training
         self._kill("kill server", [host], 0.1)
         own = host.snapshots()
-        # A log does not always lead on from the older snapshot, for example after `set`.
+        # The log may have a gap after the older snapshot, for example after `set`.
         has_log = any(job.server.durability == "log" for job in world.scenario.jobs)
         if has_log or not own or (host.number, own[-1]) in self._damaged:
             return

@@ -464,6 +464,16 @@ JOB_CHANGES = Focus(
 )
 #: The same with programs.
 PROGRAM_CHANGES = replace(JOB_CHANGES, ranks=(True, False))
+#: Jobs fail, and other jobs take their place before they are resumed.
+FAILED_JOBS = replace(
+    JOB_CHANGES,
+    faults=(*JOB_CHANGES.faults, "set", *("fail worker",) * 5),
+    durabilities=("snapshot", "log", "log"),
+    modes=("sync", "async", "ssp"),
+    triggers=ALL.triggers,
+    workers=(1,),
+    extends=0.3,
+)
 
 #: Every focus by its name. Each one also runs without a planted error.
 NAMED = {name: value for name, value in dict(globals()).items() if isinstance(value, Focus)}

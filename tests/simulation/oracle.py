@@ -22,7 +22,7 @@ class Violation(AssertionError):
 
 
 class Undecided(Exception):
-    """More snapshots were damaged than a job is promised to survive, and it waits for a person to decide."""
+    """More snapshots were damaged than a job is guaranteed to survive, and it waits for a person to decide."""
 
 
 class Policy(NamedTuple):

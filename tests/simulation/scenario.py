@@ -146,7 +146,7 @@ def _updates_of(job: Job) -> int:
 
 
 def _draw_life(rng: Random, focus: Focus, job: Job, first: Job) -> Life:
-    """Return the life of a job that has the length of `job` in the end. Only durable jobs wait or continue."""
+    """Return a `Life` whose final length is that of `job`. Only durable jobs are queued, resumed or extended."""
     is_durable = job.server.durability != "none"
     drops_pushes = job.train.backup_workers or job.train.max_delay
     has_ranks = job.program is not None and job.program.has_ranks

@@ -122,6 +122,41 @@ def test_a_result_that_was_recovered_from_the_log_outlasts_the_next_job(servers:
     new_world(servers, lives=tuple(Life(job, None, math.inf, False, True) for job in jobs)).run(script)
 
 
+@pytest.mark.parametrize("servers", [1, 2])
+def test_the_logged_updates_of_a_failed_job_outlast_the_next_job(servers: int) -> None:
+    async def script(world: World) -> None:
+        user, other = world.users
+        await user.submit()
+        await until(lambda: world.faults.progress["update"] == 2)
+        world.workers.alive[0].fails = True
+        assert await user.watch() == "failed"
+        await other.live()
+        assert user.oracle.promised_version == 2
+        assert await user.resume(None)
+        assert await user.watch() == "done"
+
+    new_world(servers, "log").run(script)
+
+
+def test_a_wait_for_the_log_ends_although_failing_snapshots_keep_adding_segments() -> None:
+    async def script(world: World) -> None:
+        await world.users[0].submit()
+        await until(lambda: world.faults.progress["update"])
+        world.workers.alive[0].process.stop()
+        wal, server = world.coordinator.controller.wal, world.hosts[0].process
+
+        async def wait() -> None:
+            wal.on_progress = wal.snapshot_begun
+            wal.snapshot_begun()
+            async with asyncio.timeout(1.0):
+                await wal.until_written()
+            wal.on_progress = lambda: None
+
+        await until(server.start(wait()).done)
+
+    new_world(1, "log").run(script)
+
+
 def test_a_job_without_parameters_is_resumed_while_the_next_job_takes_its_place() -> None:
     async def script(world: World) -> None:
         user, other = world.users
