@@ -11,12 +11,13 @@ from paramserver.server.controller.history import History
 from paramserver.server.jobs.followers import Followers
 from paramserver.server.jobs.job_list import JobList
 from paramserver.server.jobs.results import SavedResult, describe_part
-from paramserver.server.storage.job_records import JobOutcome
+from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.snapshot import Snapshot, versions_compatible
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost
+from paramserver.wire.job.schema import Changed
 
 #: Seconds for which a result stays in memory, because a client first watches the job and then pulls its parameters.
 RESULT_CACHE_TTL_S = 60.0
@@ -84,6 +85,11 @@ class EarlierJobs:
                 return None
             parts.append(part)
         return local, parts
+
+    async def changes_of(self, job_id: str) -> Changed:
+        """Return the values that `set` has given an earlier job, even one that never had parameters."""
+        saved = None if self._directory is None else await asyncio.to_thread(self._directory.read_finished, job_id)
+        return {} if saved is None else saved.changes
 
     async def describe_remains(self, job_id: str) -> str:
         """Describe the saved updates of an earlier job that has no `last_snapshot`; empty if no server has any.
@@ -160,16 +166,17 @@ class EarlierJobs:
             if lost and self._directory is None:
                 lost += ", because it runs without --state"
             raise error_class(f"the job {end}{lost}")
-        return _saved_result(*saved, self._followers, record.key, end)
+        return _saved_result(*saved, self._followers, record, end)
 
 
 def _saved_result(
-    first: Snapshot, parts: Sequence[pb.FinishedPart], followers: Followers, owner: str, end: JobOutcome
+    first: Snapshot, parts: Sequence[pb.FinishedPart], followers: Followers, record: JobRecord, end: JobOutcome
 ) -> SavedResult:
     """Combine a job's last snapshot with the record of its end, which may be newer."""
     state = first.engine
     assert state is not None
-    if state.phase == "done" and end.status != "done":
+    was_stopped_in_queue = state.phase == "train" and end.status == "stopped" and not record.started_at
+    if was_stopped_in_queue or (state.phase == "done" and end.status != "done"):
         # The job was queued for more steps but ended before its turn, so report it as stopped.
         state = state.model_copy(update={"phase": "stopped", "cause": "request", "reason": end.reason})
         first = replace(first, engine=state)
@@ -182,5 +189,5 @@ def _saved_result(
         outcome = JobOutcome("failed", reason, end.failure)
     history = History.of(first.history, first.validations) if first.history else History()
     return SavedResult(
-        first.job_id, first.job, first.current_job, owner, outcome, state, history, first, parts, followers
+        first.job_id, first.job, first.current_job, record.key, outcome, state, history, first, parts, followers
     )

@@ -264,7 +264,10 @@ class JobQueue:
             # The program may have made updates in its first step.
             return False
         record = self._new_record(job_id, job, caller, "")
-        await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
+        changes = await self._manager.earlier_jobs.changes_of(job_id)
+        await self._admit(
+            record, replace(Snapshot.first(job_id, job, record.submitted_by), changes=changes), (), caller
+        )
         return True
 
     async def _last_snapshot(self, job_id: str, job: Job) -> Snapshot | None:

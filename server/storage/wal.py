@@ -227,6 +227,15 @@ class WriteAheadLog:
         """Log nothing until the next snapshot, which makes everything before it durable."""
         self._active = False
 
+    async def finish(self) -> None:
+        """Write what a failed job has logged, and promise nothing more, so that `durable` is its last version."""
+        await self._write_while(self._has_unwritten)
+        # Followers may still be writing, but their reports no longer count.
+        self._on_disk[0] = self.durable
+        if self.durable < self._promised:
+            self._errors[0] = self._errors[0] or "the job failed before it was logged"
+            self._wake()
+
     async def until_written(self) -> None:
         """Wait until everything pending is on disk. Later entries are not awaited, since they may never stop coming.
 

@@ -12,8 +12,10 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
+import grpc
 import pytest
 
+from paramserver.v1 import paramserver_pb2 as pb
 from tests.simulation.focuses import Focus
 from tests.simulation.host import Host
 from tests.simulation.scenario import Life, Scenario, as_program, draw_job
@@ -61,6 +63,13 @@ async def stop_after(world: World, user: User, updates: int) -> None:
     await until(lambda: world.faults.progress["update"] >= updates)
     await user.stop()
     assert await user.watch() == "stopped"
+
+
+async def fail_after(world: World, user: User, updates: int) -> None:
+    await user.submit()
+    await until(lambda: world.faults.progress["update"] >= updates)
+    world.workers.alive[0].fails = True
+    assert await user.watch() == "failed"
 
 
 @pytest.mark.parametrize("victim", [0, 1])
@@ -126,16 +135,55 @@ def test_a_result_that_was_recovered_from_the_log_outlasts_the_next_job(servers:
 def test_the_logged_updates_of_a_failed_job_outlast_the_next_job(servers: int) -> None:
     async def script(world: World) -> None:
         user, other = world.users
-        await user.submit()
-        await until(lambda: world.faults.progress["update"] == 2)
-        world.workers.alive[0].fails = True
-        assert await user.watch() == "failed"
+        await fail_after(world, user, 2)
+        # The first attempt to read the log fails.
+        errors = [errno.EIO]
+        world.hosts[0].disk_fault = lambda _operation: errors.pop() if errors else 0
         await other.live()
         assert user.oracle.promised_version == 2
         assert await user.resume(None)
         assert await user.watch() == "done"
 
     new_world(servers, "log").run(script)
+
+
+def test_a_job_that_failed_while_its_log_could_not_be_written_is_resumed() -> None:
+    async def script(world: World) -> None:
+        user, host = world.users[0], world.hosts[0]
+        host.disk_fault = lambda _operation: errno.ENOSPC * (world.faults.progress["update"] == 2)
+        await fail_after(world, user, 2)
+        host.disk_fault = None
+        assert await user.resume(None)
+        assert await user.watch() == "done"
+
+    new_world(1, "log").run(script)
+
+
+def test_a_failed_job_that_is_resumed_and_then_stopped_in_the_queue_counts_as_stopped() -> None:
+    async def script(world: World) -> None:
+        user, other = world.users
+        await fail_after(world, user, 2)
+        world.workers.alive[0].process.stop()
+        await other.submit()
+        await user.resume(None)
+        assert world.coordinator.job_list.is_waiting(user.job_id)
+        await user.stop()
+        assert await user.watch() == "stopped"
+
+    new_world(1, "log", compute_s=1.0).run(script)
+
+
+def test_a_change_is_not_confirmed_if_the_job_fails_before_it_is_saved() -> None:
+    async def script(world: World) -> None:
+        user = world.users[0]
+        await user.submit()
+        await until(lambda: world.faults.progress["update"])
+        # The first snapshot is still being written.
+        world.workers.alive[0].fails = True
+        with pytest.raises(grpc.RpcError, match="the job has failed before this was saved"):
+            await user.call("Set", pb.SetRequest(changes_json='{"staleness": 9}'))
+
+    new_world(1, disk_s=0.5).run(script)
 
 
 def test_a_wait_for_the_log_ends_although_failing_snapshots_keep_adding_segments() -> None:
@@ -157,10 +205,11 @@ def test_a_wait_for_the_log_ends_although_failing_snapshots_keep_adding_segments
     new_world(1, "log").run(script)
 
 
-def test_a_job_without_parameters_is_resumed_while_the_next_job_takes_its_place() -> None:
+def test_a_job_without_parameters_is_resumed_with_its_settings_while_the_next_job_starts() -> None:
     async def script(world: World) -> None:
         user, other = world.users
         await user.submit()
+        await user.set_policy()
         await other.submit()
         # The next job waits while a client reads this one.
         world.coordinator.readers.reserve_result()

@@ -114,7 +114,7 @@ class User:
         world.faults.on_progress("request")
         while True:
             try:
-                return (await self._call(method, request))[0]
+                return (await self.call(method, request))[0]
             except grpc.aio.AioRpcError as error:
                 if "nothing was deleted" in (error.details() or ""):
                     world.state_is_unusable(error.details())
@@ -135,7 +135,8 @@ class User:
             world.client, world.addresses[0], method, as_stream() if method == "Resume" else request
         )
 
-    async def _call(self, method: str, request: Any) -> list[Any]:
+    async def call(self, method: str, request: Any) -> list[Any]:
+        """Call the coordinator once, and return its replies."""
         try:
             return [reply async for reply in self._stream(method, request)]
         except grpc.aio.AioRpcError as error:
@@ -185,7 +186,7 @@ class User:
         """Read θ, and check that it is no older than was promised. Return False if a server was not reached."""
         oracle, promised = self.oracle, self.oracle.promised_version
         try:
-            replies = await self._call("Pull", pb.PullRequest(job_id=self.job_id))
+            replies = await self.call("Pull", pb.PullRequest(job_id=self.job_id))
         except grpc.aio.AioRpcError as error:
             is_temporary = error.code() is _UNREACHABLE or any(
                 words in (error.details() or "") for words in ("is waiting for its turn", "is not safe")
@@ -205,14 +206,14 @@ class User:
     async def checkpoint(self) -> None:
         """Ask for a snapshot."""
         with suppress(grpc.aio.AioRpcError):
-            (reply,) = await self._call("Snapshot", pb.SnapshotRequest(job_id=self.job_id))
+            (reply,) = await self.call("Snapshot", pb.SnapshotRequest(job_id=self.job_id))
             self.oracle.promise_version(reply.version)
             self._world.promised(f"checkpoint of version {reply.version} of {self.job_id}")
 
     async def stop(self) -> None:
         """Stop the job, which may still be waiting."""
         with suppress(grpc.aio.AioRpcError):
-            (reply,) = await self._call("Stop", pb.StopRequest(job_id=self.job_id, reason="asked to"))
+            (reply,) = await self.call("Stop", pb.StopRequest(job_id=self.job_id, reason="asked to"))
             self.oracle.promise_version(reply.version)
             self._world.promised(f"{self.job_id} is stopped at version {reply.version}")
 
@@ -229,7 +230,7 @@ class User:
             changes["max_delay"] = world.rng.choice((0, 1, 3))
         switch = oracle.switching(Policy.of(job.train)._replace(**changes), world.clock.now)
         try:
-            (reply,) = await self._call("Set", pb.SetRequest(job_id=self.job_id, changes_json=json.dumps(changes)))
+            (reply,) = await self.call("Set", pb.SetRequest(job_id=self.job_id, changes_json=json.dumps(changes)))
         except grpc.aio.AioRpcError as error:
             if error.code() is _REFUSED:
                 raise Violation(f"{changes} is refused: {error.details()}") from None
@@ -246,7 +247,7 @@ class User:
         mode = json.dumps({"mode": "async" if job.train.mode == "sync" else "sync"})
         with suppress(grpc.aio.AioRpcError):
             if self._world.rng.random() < 0.3:
-                await self._call("Set", pb.SetRequest(job_id=self.job_id, changes_json=mode))
+                await self.call("Set", pb.SetRequest(job_id=self.job_id, changes_json=mode))
                 raise Violation("the mode was changed")
-            if (await self._call("Resume", pb.ResumeRequest(job=other)))[0].resumed:
+            if (await self.call("Resume", pb.ResumeRequest(job=other)))[0].resumed:
                 raise Violation("the job continues with another learning rate")

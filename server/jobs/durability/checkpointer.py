@@ -217,6 +217,12 @@ class Checkpointer:
         log_error = "" if self._wal is None or self._controller.engine.ended else self._wal.error
         return log_error or self.error
 
+    @property
+    def has_lost_settings(self) -> bool:
+        """Whether the job has failed before a snapshot had its newest settings."""
+        is_saved = self._saved_state is not None and self._saved_state[-1] is self._controller.job
+        return not is_saved and not has_valid_state(self._controller)
+
     def describe(self) -> str:
         """Describe what is durable."""
         if self._wal is not None and self._wal.error and not self._controller.engine.ended:
