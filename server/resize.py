@@ -39,6 +39,16 @@ def resize(state: Path, partitions: int, load: Loader) -> None:
         replace_state(state, repartition(snapshots, partitions, state.parent) if snapshots else [])
 
 
+def check_parts(state: Path) -> None:
+    """Raise `StateError` if several servers have saved a job in `state`, and could not restore it."""
+    if not state.exists() or (partitions := stored_partitions(state)) == 1:
+        return
+    with ExitStack() as stack:
+        folders = folders_of(state, partitions)
+        directories = [stack.enter_context(closing(StateDirectory(folder, read_only=True))) for folder in folders]
+        _common_version(directories, directories[0].pop_newest())
+
+
 def newest_common_state(directories: Sequence[StateDirectory], newest: Snapshot | None, load: Loader) -> list[Snapshot]:
     """Return the newest version that all servers can restore; empty if the job has saved no parameters yet.
 
@@ -48,22 +58,8 @@ def newest_common_state(directories: Sequence[StateDirectory], newest: Snapshot 
     Raises:
         StateError: if the servers have no version in common.
     """
-    ranges_by_server = [
-        [(reach.version, reach.last) for reach in directory.restorable_ranges()] for directory in directories
-    ]
-    # The first server writes last, so parameters count as saved only once it has them.
-    if not ranges_by_server[0] and (newest is not None or not any(ranges_by_server)):
+    if (version := _common_version(directories, newest)) is None:
         return []
-    if newest is not None and newest.job.optimizer.uses_line_search:
-        # At the end of a line search, only the coordinator's version advances once more; see `versions_compatible`.
-        ranges_by_server[1:] = [[(first, last + 1) for first, last in ranges] for ranges in ranges_by_server[1:]]
-    if (version := newest_common_version(ranges_by_server)) is None:
-        versions = (f"version {max(each)[1]}" if each else "no parameters" for each in ranges_by_server)
-        held = ", ".join(f"{directory.path} has {each}" for directory, each in zip(directories, versions, strict=True))
-        raise StateError(
-            f"the job cannot move to another number of servers, because its parts have no version in common: {held}; "
-            "nothing was deleted: restore the missing part from a backup, or train again in a new run directory"
-        )
     first = read_version(directories[0], version, load)
     snapshots = [first]
     assert first.engine is not None
@@ -77,6 +73,26 @@ def newest_common_state(directories: Sequence[StateDirectory], newest: Snapshot 
         follower.restore_version(directory, version, first.engine.total_steps)
         snapshots.append(follower.snapshot(is_brief=True))
     return snapshots
+
+
+def _common_version(directories: Sequence[StateDirectory], newest: Snapshot | None) -> int | None:
+    ranges_by_server = [
+        [(reach.version, reach.last) for reach in directory.restorable_ranges()] for directory in directories
+    ]
+    # The first server writes last, so parameters count as saved only once it has them.
+    if not ranges_by_server[0] and (newest is not None or not any(ranges_by_server)):
+        return None
+    if newest is not None and newest.job.optimizer.uses_line_search:
+        # At the end of a line search, only the coordinator's version advances once more; see `versions_compatible`.
+        ranges_by_server[1:] = [[(first, last + 1) for first, last in ranges] for ranges in ranges_by_server[1:]]
+    if (version := newest_common_version(ranges_by_server)) is None:
+        versions = (f"version {max(each)[1]}" if each else "no parameters" for each in ranges_by_server)
+        held = ", ".join(f"{directory.path} has {each}" for directory, each in zip(directories, versions, strict=True))
+        raise StateError(
+            f"the job cannot continue, because its parts have no version in common: {held}; "
+            "nothing was deleted: restore the missing part from a backup, or train again in a new run directory"
+        )
+    return version
 
 
 def _is_complete(part: Snapshot, first: Snapshot) -> bool:

@@ -47,6 +47,8 @@ async def delete_job(jobs: JobManager, job_id: str, caller: Caller) -> None:
                 f"job {record.name} is only partly deleted: {error}. Repeat the command to delete the rest"
             ) from None
         jobs.earlier_jobs.forget(job_id)
+        if jobs.orphaned_job is not None and jobs.orphaned_job.job_id == job_id:
+            jobs.orphaned_job = None
     log_event("job_deleted", record, "was deleted", caller)
     jobs.on_job_changed()
 

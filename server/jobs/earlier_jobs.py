@@ -75,7 +75,7 @@ class EarlierJobs:
         """
         if self._directory is None or self._job_list.end_of(job_id) is None:
             return None
-        local = await asyncio.get_running_loop().run_in_executor(None, self._directory.read_finished, job_id)
+        local = await self._read_local(job_id)
         self._followers.check()
         if local is None or local.parameters is None or local.job.server.servers != 1 + len(self._followers.remotes):
             return None
@@ -86,9 +86,19 @@ class EarlierJobs:
             parts.append(part)
         return local, parts
 
+    async def _read_local(self, job_id: str) -> Snapshot | None:
+        """Return this server's last snapshot of an earlier job; None if it is missing or damaged."""
+        if self._directory is None or (record := self._job_list.get(job_id)) is None:
+            return None
+        saved = await asyncio.to_thread(self._directory.read_finished, job_id)
+        if saved is None or saved.engine is None or saved.engine.phase == "train":
+            return saved
+        # The result from before an extension must not pass for the last one.
+        return saved if saved.engine.finished_steps >= record.steps else None
+
     async def changes_of(self, job_id: str) -> Changed:
         """Return the values that `set` has given an earlier job, even one that never had parameters."""
-        saved = None if self._directory is None else await asyncio.to_thread(self._directory.read_finished, job_id)
+        saved = await self._read_local(job_id)
         return {} if saved is None else saved.changes
 
     async def describe_remains(self, job_id: str) -> str:
@@ -101,12 +111,12 @@ class EarlierJobs:
         record = self._job_list.get(job_id)
         if directory is None or record is None or record.end is None:
             return ""
-        local = await asyncio.to_thread(directory.read_finished, job_id)
+        local = await self._read_local(job_id)
         results = await asyncio.to_thread(directory.results)
         # A file with a damaged header is listed under its own name, and may belong to any job.
         unknown = [files[-1] for name, files in results.items() if name == files[-1].name and record.steps]
-        if local is None and (damaged := results.get(job_id, unknown)):
-            return f"the snapshot {damaged[-1]} is damaged; nothing was deleted. Restore it from a backup"
+        if local is None and (files := results.get(job_id, unknown)):
+            return f"its last snapshot in {files[-1].parent} is damaged; nothing was deleted. Restore it from a backup"
         self._followers.check()
         parts = await asyncio.gather(*(remote.finished(job_id) for remote in self._followers.remotes))
         if local is None and not directory.retention_by_job.get(job_id, False):

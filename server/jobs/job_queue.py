@@ -14,7 +14,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.jobs.durability.continuation import check_can_continue, continued_snapshot
 from paramserver.server.jobs.durability.persistence import Persistence
 from paramserver.server.jobs.earlier_jobs import EarlierJobs
-from paramserver.server.jobs.followers import Followers
+from paramserver.server.jobs.followers import Followers, OrphanedJob
 from paramserver.server.jobs.job_list import Caller, JobList, log_end, log_event, with_progress
 from paramserver.server.jobs.kinds import JobKinds
 from paramserver.server.jobs.programs.program_workers import ProgramWorkers
@@ -41,7 +41,7 @@ class JobStarter(Protocol):
 
     controller: RunningJob | None
     lacks_state: bool
-    orphaned_job_message: str
+    orphaned_job: OrphanedJob | None
     followers: Followers
     job_list: JobList
     earlier_jobs: EarlierJobs
@@ -89,6 +89,8 @@ class JobQueue:
         #: Starts waiting jobs. It ends when none waits or a job is running.
         self._advance_task: asyncio.Task[None] | None = None
         self._is_closed = False
+        #: The earlier jobs of which `resume` has found nothing, until their clients have submitted them again.
+        self._may_start_over: set[str] = set()
         #: Why the next job could not start although none is running; usually empty.
         self.obstacle = ""
         #: The server was started for one run, and ends with it.
@@ -111,13 +113,12 @@ class JobQueue:
             self._check_only_job(job_id, job)
             if await self._is_repeated(job_id, job):
                 return
-            if manager.orphaned_job_message:
-                raise StateError(f"the server takes no new job: {manager.orphaned_job_message}")
             manager.kinds.check_job(job)
             await self._yield_to_next_job(job_id)
             record = self._new_record(job_id, job, caller, name)
             async with manager.earlier_jobs.reusing_id(job_id):
                 await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
+            self._may_start_over.discard(job_id)
 
     def _check_owner(self, job_id: str, caller: Caller) -> None:
         if caller.sends_job:
@@ -138,9 +139,11 @@ class JobQueue:
             return True
         if is_active:
             raise RequestError(f"another job with the id {job_id} has not ended yet: choose a new id")
-        return (
-            bool(self._job_list.end_of(job_id)) and (await self._manager.earlier_jobs.result(job_id)).submitted == job
-        )
+        if not self._job_list.end_of(job_id):
+            return False
+        if job_id in self._may_start_over and await self._last_snapshot(job_id, job) is None:
+            return False
+        return (await self._manager.earlier_jobs.result(job_id)).submitted == job
 
     def _check_only_job(self, job_id: str, job: Job) -> None:
         if self.is_for_one_job and (controller := self._manager.controller) is not None and controller.job_id != job_id:
@@ -255,7 +258,8 @@ class JobQueue:
         """Resubmit a job if it ended before its first step. Return whether it was resubmitted."""
         if caller.sends_job and job.program is None:
             # The client decides whether its job may start again, and then submits it.
-            self._manager.earlier_jobs.forget(job_id)
+            if self._job_list.end_of(job_id):
+                self._may_start_over.add(job_id)
             return False
         known = self._job_list.get(job_id)
         if known is None or known.end is None or known.steps:
@@ -310,7 +314,8 @@ class JobQueue:
         manager = self._manager
         manager.kinds.check_job(initial_snapshot.current_job)
         # A job whose lost state a client replaces is still the current one, and keeps its turn.
-        keeps_turn = manager.controller is None and record.job_id == self._job_list.current_id
+        lost_id = self._job_list.current_id if manager.orphaned_job is None else manager.orphaned_job.job_id
+        keeps_turn = manager.controller is None and record.job_id == lost_id
         if keeps_turn or not self._job_list.waiting:
             # If a client takes long to fetch the last result, this job waits like any other.
             reasons_to_wait = () if self._current(record.job_id) else (Busy,)

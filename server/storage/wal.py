@@ -250,13 +250,13 @@ class WriteAheadLog:
     def snapshot_begun(self) -> None:
         """Begin a new segment, since a snapshot of the current version is being written."""
         if self._needs_log:
-            self._begin_segment(continues=self._active)
+            self._begin_segment(continues=self._active and self._missing_base is None)
         else:
             self._active = False
             self._errors[0] = ""
 
     def snapshot_saved(self, version: int) -> None:
-        """Note that the snapshot of this version is on disk."""
+        """Note that the snapshot of this version is on the disks of all servers."""
         if self._missing_base is not None and version >= self._missing_base:
             self._missing_base = None
         self._add(SnapshotSaved(version))
@@ -269,6 +269,9 @@ class WriteAheadLog:
             self._record_outage(reason)
             self.request_snapshot()
             self._release()
+        elif self._outage is not None:
+            # The log of another server has a gap.
+            self.request_snapshot()
 
     async def close(self) -> None:
         """Write the pending entries and close the log. Callers that wait for later versions get an error."""

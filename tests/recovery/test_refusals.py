@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -63,26 +64,44 @@ def test_a_job_whose_follower_has_lost_its_state_is_refused_until_that_is_back(
     assert count(servers.addresses, "job", steps=7) == ([5, 6], 7)
 
 
-def test_a_coordinator_without_its_state_starts_nothing_over_the_followers_part(cluster: Cluster) -> None:
+@pytest.mark.parametrize("lost", ["*.*", "*.safetensors"])
+def test_a_coordinator_without_its_state_starts_nothing_over_the_followers_part(cluster: Cluster, lost: str) -> None:
     servers = Servers(cluster, 2, keep=True)
     count(servers.addresses, "job")
-    shutil.rmtree(cluster.folder / "state-0")
+    for file in cluster.folder.glob(f"state-0/{lost}"):
+        if file.name != "server.json":
+            file.unlink()
     servers.kill(0)
     before = snapshots(cluster)
-    with pytest.raises(ps.RequestError, match=r"keeps version 5 .* start all servers with empty state directories"):
+    with pytest.raises(ps.RequestError, match=r"keeps version 5 .* files out of each state directory"):
         count(servers.addresses, "job", steps=7)
     assert snapshots(cluster) == before
-    shutil.rmtree(cluster.folder / "state-1")
+    for file in before:
+        file.unlink()
     servers.kill(1)
     assert count(servers.addresses, "job", steps=2) == ([0, 1], 2)
 
 
+def test_a_local_run_that_lacks_a_part_is_refused_and_keeps_its_result(tmp_path: Path) -> None:
+    x = np.random.default_rng(0).normal(size=(40, 2))
+    train = partial(
+        ps.train, "linear_regression", (x, x[:, 0]), optimizer="sgd", workers=1, servers=2, run=tmp_path / "run"
+    )
+    result = train(steps=3)
+    shutil.rmtree(tmp_path / "run" / "state" / "server-1")
+    with pytest.raises(ps.RequestError, match=r"server-1 has no parameters.*new run directory"):
+        train(steps=5)
+    assert train(steps=3).theta_sha256 == result.theta_sha256
+
+
 def test_an_earlier_job_with_a_damaged_result_is_refused_and_keeps_the_file(cluster: Cluster) -> None:
     servers = Servers(cluster, 1, keep=True)
-    for name in ("job", "other"):
-        count(servers.addresses, name)
-    (result,) = cluster.folder.glob("state-0/finished/*")
+    for name, steps in (("job", 3), ("other", 1), ("job", 5), ("other", 2)):
+        count(servers.addresses, name, steps=steps)
+    result = max(cluster.folder.glob("state-0/finished/*"))
     flip(result)
+    with pytest.raises(ps.JobFailed, match="no longer has its parameters"):
+        total(servers.addresses, "job")
     with pytest.raises(ps.RequestError, match=r"is damaged; nothing was deleted.*choose a new name"):
         count(servers.addresses, "job", steps=7)
     flip(result)

@@ -474,6 +474,13 @@ FAILED_JOBS = replace(
     workers=(1,),
     extends=0.3,
 )
+#: The disks of several servers fill up while gradients are logged, and servers die.
+LOGGED_ON_FULL_DISKS = replace(
+    LOGGED_SERVERS,
+    faults=("fill disk", "fill disk", "fail disk", "set", "kill server while it writes", "cut power after a promise"),
+    steps=(3, 5),
+    snapshot_every_s=(0.2, 4.0),
+)
 
 #: Every focus by its name. Each one also runs without a planted error.
 NAMED = {name: value for name, value in dict(globals()).items() if isinstance(value, Focus)}

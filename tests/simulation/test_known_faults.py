@@ -15,6 +15,7 @@ from typing import Any
 import grpc
 import pytest
 
+from paramserver.server.storage.wal_reader import acknowledged, segments
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.simulation.focuses import Focus
 from tests.simulation.host import Host
@@ -184,6 +185,30 @@ def test_a_change_is_not_confirmed_if_the_job_fails_before_it_is_saved() -> None
             await user.call("Set", pb.SetRequest(changes_json='{"staleness": 9}'))
 
     new_world(1, disk_s=0.5).run(script)
+
+
+def test_a_snapshot_that_only_a_follower_has_does_not_close_a_gap_in_its_log() -> None:
+    async def script(world: World) -> None:
+        user, (first, follower), progress = world.users[0], world.hosts, world.faults.progress
+        await user.submit()
+        await until(lambda: user.oracle.promised_version == 1)
+        # The follower cannot log version 2. It writes snapshots afterwards, but the coordinator does not.
+        first.disk_fault = lambda operation: errno.EIO * (operation == "rename")
+        follower.disk_fault = lambda _operation: errno.ENOSPC
+        await until(lambda: progress["update"] == 2)
+        await asyncio.sleep(0.5)
+        follower.disk_fault = None
+        await asyncio.sleep(5.0)
+        assert user.oracle.promised_version == 1
+        # If its log claimed more, the follower could refuse to start.
+        directory, claimed = follower.jobs.directory, []
+        follower.process.run(lambda: claimed.append(acknowledged(segments(directory.path, directory.tag))))
+        assert claimed == [1]
+        first.disk_fault = None
+        assert await user.watch() == "done"
+        await until(lambda: user.oracle.promised_version == STEPS)
+
+    new_world(2, "log").run(script)
 
 
 def test_a_wait_for_the_log_ends_although_failing_snapshots_keep_adding_segments() -> None:

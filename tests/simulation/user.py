@@ -101,7 +101,6 @@ class User:
             if not (await self._insist("Resume", pb.ResumeRequest(job=request))).resumed:
                 if self.oracle.promised_version or not (self.oracle.has_failed or longer):
                     self._world.state_is_unusable(f"the server has no state from which {self.job_id} could continue")
-                self.oracle.submitted = False
                 return False
         self.oracle.continued_at = self._world.clock.now
         self.oracle.job = longer or self.oracle.job

@@ -252,7 +252,7 @@ class Checkpointer:
 
     def _request(self) -> None:
         if self._requested is None and not self._is_paused:
-            delay_s = RETRY_INTERVAL_S if self._wal is not None and self._wal.error else 0.0
+            delay_s = RETRY_INTERVAL_S if self.error or (self._wal is not None and self._wal.error) else 0.0
             self._requested = asyncio.get_running_loop().call_later(delay_s, self._on_request)
 
     def _on_request(self) -> None:

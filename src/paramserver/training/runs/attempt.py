@@ -25,7 +25,7 @@ from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model, method_loader
 from paramserver.models.model import Model
 from paramserver.server.jobs.durability.continuation import continue_in
-from paramserver.server.resize import resize
+from paramserver.server.resize import check_parts, resize
 from paramserver.snapshots.files import stored_jobs, stored_partitions
 from paramserver.snapshots.repartition import with_partitions
 from paramserver.system.signals import CtrlC
@@ -162,6 +162,7 @@ class TrainingAttempt:
             return None
         state = directory.state if self._job.server.durability != "none" else None
         if state is not None:
+            check_parts(state)
             self.adopt_state(state)
             resize(state, self._job.server.servers, method_loader(self._access))
             # With the log, the server continues from a later step than that of its snapshot.
