@@ -267,6 +267,8 @@ class JobQueue:
         if job.program is not None and known.started_at and not self._manager.keeps_results:
             # The program may have made updates in its first step.
             return False
+        if known.job_json:
+            check_can_continue(Job.from_json(known.job_json), job)
         record = self._new_record(job_id, job, caller, "")
         changes = await self._manager.earlier_jobs.changes_of(job_id)
         await self._admit(

@@ -246,6 +246,20 @@ def test_a_job_without_parameters_is_resumed_with_its_settings_while_the_next_jo
     new_world(1, workers=0).run(script)
 
 
+def test_a_program_that_was_stopped_in_the_queue_does_not_continue_with_other_settings() -> None:
+    async def script(world: World) -> None:
+        other, user = world.users
+        await other.submit()
+        await user.submit()
+        await user.stop()
+        text = user.life.job.with_changes({"learning_rate": 0.5}).to_json()
+        with pytest.raises(grpc.RpcError, match="differs from the saved one"):
+            await user.call("Resume", pb.ResumeRequest(job=pb.SubmitRequest(job_id=user.job_id, job_json=text)))
+
+    jobs = [as_program(job, True, Random(0), PLAIN) for job in new_world(1).scenario.jobs]
+    new_world(1, lives=tuple(Life(job, None, math.inf, False, True) for job in jobs)).run(script)
+
+
 def test_a_client_is_told_to_read_again_if_a_follower_has_lost_its_copy_of_theta() -> None:
     async def script(world: World) -> None:
         user = world.users[0]

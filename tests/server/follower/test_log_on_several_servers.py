@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ from paramserver.server.storage.wal_format import (
     read_record,
 )
 from paramserver.server.storage.wal_reader import reach, records
+from paramserver.snapshots.parameters import Frozen
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import BUILT_IN, load_nothing
@@ -194,6 +196,17 @@ def test_the_snapshot_that_leads_to_the_common_version_is_kept(tmp_path: Path) -
         assert kept(directory) == [version, 12, 6]
     directory.confirm()
     assert kept(directory) == [15, 12]
+    directory.close()
+
+
+def test_a_follower_returns_to_the_snapshot_with_the_best_theta_of_its_coordinator(tmp_path: Path) -> None:
+    directory, saved = StateDirectory(tmp_path / "state"), snapshot(6)
+    for best in (3, 6):
+        parameters = replace(saved.parameters, best=Frozen(best, saved.parameters.theta, {}))
+        directory.save(replace(saved, parameters=parameters), common=6)
+    for wanted, restored in ((2, 6), (6, 6), (3, 3)):
+        directory.return_to_best(6, wanted)
+        assert directory.newest(6).parameters.best.version == restored
     directory.close()
 
 
