@@ -6,6 +6,7 @@ import asyncio
 import errno
 import gc
 import itertools
+import json
 import math
 from collections.abc import Callable
 from dataclasses import replace
@@ -96,6 +97,95 @@ def test_a_power_cut_at_any_write_of_a_change_of_job_loses_nothing(change: str, 
         if len(cuts) < runs:
             break
     assert len(cuts) > 5
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.parametrize("change", ["resume", "start the next job", "resume an earlier job"])
+def test_a_disk_that_fails_for_good_at_any_write_of_a_change_of_job_loses_nothing(change: str, victim: int) -> None:
+    failures = []
+
+    async def script(world: World) -> None:
+        first, second = world.users
+        host = world.hosts[victim]
+        operations = itertools.count(-len(failures))
+
+        # The server cannot undo its last write either, as on a file system that has become read-only.
+        def error_of(_operation: str) -> int:
+            number = next(operations)
+            if number == 0:
+                failures.append(world.clock.now)
+                world.clock.at(world.clock.now + 0.5, None, lambda: restart(world.hosts[1 - victim]))
+                world.clock.at(world.clock.now + 1.5, None, repair)
+            return errno.EIO * (number >= 0)
+
+        def repair() -> None:
+            restart(host)
+            host.disk_fault = None
+
+        await stop_after(world, first, 2)
+        if change == "resume an earlier job":
+            await second.live()
+        host.disk_fault = error_of
+        user = second if change == "start the next job" else first
+        await (user.submit() if user is second else user.resume(None))
+        host.disk_fault = None
+        await asyncio.sleep(2.0)
+        assert await user.watch() == "done"
+
+    for runs in itertools.count(1):
+        new_world(2).run(script)
+        if len(failures) < runs:
+            break
+    assert len(failures) > 5
+
+
+def fail_after_renames(host: Host, renames: int) -> None:
+    """Let every operation fail after this many renames. A job's start renames the list of jobs, then its snapshot."""
+    operations: list[str] = []
+
+    def error_of(operation: str) -> int:
+        operations.append(operation)
+        return errno.EIO * (operations[:-1].count("rename") >= renames)
+
+    host.disk_fault = error_of
+
+
+def test_no_job_takes_the_place_of_a_refused_one_that_the_coordinator_may_restart_with() -> None:
+    async def script(world: World) -> None:
+        (user, other), first = world.users, world.hosts[0]
+        await stop_after(world, user, 2)
+        await other.live()
+        fail_after_renames(first, 2)
+        user.oracle.continuing()
+        with pytest.raises(grpc.RpcError, match=r"snapshot in .*Input/output error"):
+            await user.call("Resume", pb.ResumeRequest(job=pb.SubmitRequest(job_id=user.job_id)))
+        with pytest.raises(grpc.RpcError, match="Input/output error"):
+            await other.call("Submit", pb.SubmitRequest(job_id="job 3", job_json=other.life.job.to_json()))
+        restart(first)
+        first.disk_fault = None
+        assert await user.watch() == "done"
+
+    new_world(2).run(script)
+
+
+def test_an_earlier_job_keeps_its_length_if_only_the_list_of_jobs_was_written_for_its_extension() -> None:
+    async def script(world: World) -> None:
+        (user, other), host = world.users, world.hosts[0]
+        await user.live()
+        await other.live()
+        before = world.coordinator.job_list.get(user.job_id)
+        fail_after_renames(host, 1)
+        longer = json.loads(user.life.job.to_json())
+        longer["train"]["steps"] += 1
+        request = pb.SubmitRequest(job_id=user.job_id, job_json=json.dumps(longer))
+        with pytest.raises(grpc.RpcError, match="Input/output error"):
+            await user.call("Resume", pb.ResumeRequest(job=request))
+        restart(host)
+        host.disk_fault = None
+        await until(lambda: world.coordinator)
+        assert world.coordinator.job_list.get(user.job_id).job_json == before.job_json
+
+    new_world(1).run(script)
 
 
 def test_a_follower_does_not_call_a_version_saved_that_the_coordinator_never_wrote() -> None:
@@ -211,6 +301,34 @@ def test_a_snapshot_that_only_a_follower_has_does_not_close_a_gap_in_its_log() -
     new_world(2, "log").run(script)
 
 
+def test_the_best_theta_survives_if_only_a_follower_has_saved_a_better_one() -> None:
+    async def script(world: World) -> None:
+        user, (first, follower) = world.users[0], world.hosts
+
+        def best_version() -> int:
+            return world.coordinator.controller.engine.validation.state.best_version
+
+        await user.submit()
+        await until(best_version)
+        await user.checkpoint()
+        saved_best = best_version()
+        first.disk_fault = lambda operation: errno.EIO * (operation == "rename")
+        # A snapshot has the last two best versions.
+        await until(lambda: best_version() > saved_best)
+        next_best = best_version()
+        await until(lambda: best_version() > next_best)
+        world.workers.alive[0].process.stop()
+        await user.checkpoint()
+        restart(first)
+        first.disk_fault = None
+        await until(lambda: world.leads == 2)
+        assert best_version() == saved_best
+        assert follower.jobs.runner.store.best.version == saved_best
+
+    job = draw_job(Random(0), replace(PLAIN, steps=(12,), validates=1.0), 0, 1, "log", 2)
+    new_world(2, lives=(Life(job, None, math.inf, False, True),)).run(script)
+
+
 def test_a_wait_for_the_log_ends_although_failing_snapshots_keep_adding_segments() -> None:
     async def script(world: World) -> None:
         await world.users[0].submit()
@@ -258,6 +376,20 @@ def test_a_program_that_was_stopped_in_the_queue_does_not_continue_with_other_se
 
     jobs = [as_program(job, True, Random(0), PLAIN) for job in new_world(1).scenario.jobs]
     new_world(1, lives=tuple(Life(job, None, math.inf, False, True) for job in jobs)).run(script)
+
+
+def test_a_job_that_has_no_state_to_resume_from_stays_done() -> None:
+    async def script(world: World) -> None:
+        user, other = world.users
+        await user.live()
+        await other.live()
+        request = pb.SubmitRequest(job_id=user.job_id, job_json=user.life.job.to_json())
+        (reply,) = await user.call("Resume", pb.ResumeRequest(job=request))
+        assert not reply.resumed
+        (listed,) = await user.call("ListJobs", pb.ListJobsRequest())
+        assert [job.state for job in listed.jobs] == [pb.JOB_STATE_DONE] * 2
+
+    new_world(1, "none").run(script)
 
 
 def test_a_client_is_told_to_read_again_if_a_follower_has_lost_its_copy_of_theta() -> None:
