@@ -173,6 +173,11 @@ class FollowerEngine:
         for shard_header in (header, *header.summed_with):
             if (refusal := self.check(header.worker, shard_header.shard, shard_header.term, header.step)) is not None:
                 return refusal._replace(shard=header.shard)
+        held = self._held.get(header.node)
+        if held is not None and held.term == header.term and held.version > header.version:
+            # A late copy must not replace the newer gradient, which the coordinator may already have counted.
+            reason = f"computed at version {header.version}, but the gradient of version {held.version} has arrived"
+            return ev.Refuse(header.worker, header.shard, header.step, Code.DUPLICATE, reason)
         if self.phase != "train":
             reason = f"the job is in its {self.phase} phase, not training"
         elif header.version > self.version:

@@ -378,6 +378,17 @@ def test_a_program_that_was_stopped_in_the_queue_does_not_continue_with_other_se
     new_world(1, lives=tuple(Life(job, None, math.inf, False, True) for job in jobs)).run(script)
 
 
+def test_a_repeated_submission_does_not_restart_a_job_that_was_stopped_without_parameters() -> None:
+    async def script(world: World) -> None:
+        user, other = world.users
+        await stop_after(world, user, 0)
+        await other.live()
+        await user.submit()
+        assert await user.watch() == "stopped"
+
+    new_world(1, workers=0).run(script)
+
+
 def test_a_job_that_has_no_state_to_resume_from_stays_done() -> None:
     async def script(world: World) -> None:
         user, other = world.users

@@ -119,6 +119,9 @@ class User:
                     world.state_is_unusable(error.details())
                 if method == "Resume" and error.code() is _JOB_FAILED:
                     return pb.ResumeResponse(resumed=False)
+                if method == "Submit" and error.code() is _JOB_FAILED:
+                    # An earlier attempt was accepted, and the job has ended since. `watch` checks that nothing is lost.
+                    return None
                 if error.code() is _REFUSED:
                     world.situations.counts["a request to start a job is refused"] += 1
                     for user in world.users:

@@ -83,6 +83,17 @@ def test_an_update_uses_only_the_exact_gradient_that_was_ordered() -> None:
     assert engine.command(apply) == [apply]
 
 
+def test_a_late_copy_of_a_stale_gradient_does_not_replace_the_recomputed_one() -> None:
+    engine = make_engine(mode="async")
+    stale, other, fresh = header(), header(shard=1), header(version=1)
+    push(engine, stale, other)
+    engine.command(ev.Apply(1, 1, (other,)))
+    push(engine, fresh)
+    assert refused(push(engine, stale)) is Code.DUPLICATE
+    apply = ev.Apply(2, 1, (fresh,))
+    assert engine.command(apply) == [apply]
+
+
 def test_a_pull_is_answered_when_its_version_is_reached() -> None:
     engine = make_engine(shards=1)
     assert engine.fetch(Fetch("a", 0)) == [SendParameters("a")]
