@@ -389,6 +389,19 @@ def test_a_repeated_submission_does_not_restart_a_job_that_was_stopped_without_p
     new_world(1, workers=0).run(script)
 
 
+def test_a_job_without_snapshots_fails_if_a_follower_dies_while_the_result_is_checked() -> None:
+    async def script(world: World) -> None:
+        user = world.users[0]
+        await user.submit()
+        controller = world.coordinator.controller
+        await until(lambda: controller.engine.ended)
+        assert controller.phase == "train"
+        restart(world.hosts[1])
+        assert await user.watch() == "failed"
+
+    new_world(2, "none", latency_s=0.1).run(script)
+
+
 def test_a_job_that_has_no_state_to_resume_from_stays_done() -> None:
     async def script(world: World) -> None:
         user, other = world.users
