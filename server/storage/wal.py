@@ -108,6 +108,8 @@ class WriteAheadLog:
         self._waiter_count = 0
         #: Version that is durable on each server, this one first.
         self._on_disk = [logged.engine.version] * (1 + others)
+        #: The newest version that `snapshot_saved` has reported. It is durable, whatever the state of the logs.
+        self._snapshot_version = 0
         #: Why each server cannot write; empty if it can.
         self._errors = [""] * (1 + others)
         #: While training waits for a disk: the reason, the loop time when it began, and the durable version then.
@@ -132,7 +134,7 @@ class WriteAheadLog:
     @property
     def durable(self) -> int:
         """The newest version that survives a crash of any process and a power failure."""
-        return min(self._on_disk)
+        return max(self._snapshot_version, min(self._on_disk))
 
     @property
     def visible_version(self) -> float:
@@ -257,6 +259,7 @@ class WriteAheadLog:
 
     def snapshot_saved(self, version: int) -> None:
         """Note that the snapshot of this version is on the disks of all servers."""
+        self._snapshot_version = version
         if self._missing_base is not None and version >= self._missing_base:
             self._missing_base = None
         self._add(SnapshotSaved(version))

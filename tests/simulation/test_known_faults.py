@@ -301,6 +301,25 @@ def test_a_snapshot_that_only_a_follower_has_does_not_close_a_gap_in_its_log() -
     new_world(2, "log").run(script)
 
 
+def test_a_saved_result_can_be_read_before_a_follower_reports_that_its_log_has_recovered() -> None:
+    async def script(world: World) -> None:
+        user, follower, progress = world.users[0], world.hosts[1], world.faults.progress
+        await user.submit()
+        await until(lambda: progress["update"] == STEPS)
+        # The follower cannot log the last update, but then saves the result.
+        errors = [errno.ENOSPC]
+        follower.disk_fault = lambda _operation: errors.pop() if errors else 0
+        await until(lambda: world.coordinator.directory.has_snapshot(STEPS))
+        follower.process.stop()
+        world.clock.at(world.clock.now + 1.0, None, follower.process.resume)
+        assert await user.watch() == "done"
+        assert world.coordinator.controller.wal.error
+        assert (await user.call("Pull", pb.PullRequest(job_id=user.job_id)))[0].version == STEPS
+
+    job = as_program(new_world(2, "log").scenario.jobs[0], True, Random(0), PLAIN)
+    new_world(2, latency_s=0.01, lives=(Life(job, None, math.inf, False, True),)).run(script)
+
+
 def test_the_best_theta_survives_if_only_a_follower_has_saved_a_better_one() -> None:
     async def script(world: World) -> None:
         user, (first, follower) = world.users[0], world.hosts
