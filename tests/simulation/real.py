@@ -178,9 +178,9 @@ def surroundings(
         put(snapshots, "create", lambda path, _mode: path.open("wb"))
         Stream.network = network
         put(reconnect, "Stream", Stream)
-        put(reconnect, "random", rng)
-        # They would look for the server on the machine's own network.
         for module in (reconnect, retry):
+            put(module, "random", rng)
+            # These two would look for the server on the machine's own network.
             put(module, "likely_cause", lambda _address: "")
             put(module, "check_key", lambda _address: None)
         put(runner, "GradientComputation", GradientComputation)

@@ -73,7 +73,7 @@ def test_the_simulation_reaches_and_survives_each_situation(situation: str) -> N
     pytest.fail(f"100 seeds never reach the situation: {situation}")
 
 
-@pytest.mark.long
+@pytest.mark.ci
 def test_a_seed_gives_the_same_trace_in_every_process(tmp_path: Path) -> None:
     processes = [
         subprocess.Popen(
