@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sys
 import time
 from collections.abc import Iterator
@@ -37,7 +38,7 @@ from paramserver.snapshots import snapshot
 from paramserver.system import disk
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport import shared_memory as sharing
-from paramserver.worker import reconnect, runner
+from paramserver.worker import identity, reconnect, runner
 from tests.simulation.blocking import BlockingStub, wait
 from tests.simulation.disk import Flock, Os, safe_open
 from tests.simulation.leadership import Channel, PartitionServiceStub
@@ -176,6 +177,8 @@ def surroundings(
         put(checkpointer, "ThreadPoolExecutor", _NoThread)
         put(disk, "fcntl", Flock())
         put(snapshots, "create", lambda path, _mode: path.open("wb"))
+        # Some errors name the process.
+        put(identity, "os", SimpleNamespace(getpid=lambda: 1, urandom=os.urandom))
         Stream.network = network
         put(reconnect, "Stream", Stream)
         for module in (reconnect, retry):
