@@ -6,6 +6,7 @@ All functions work in the current directory, which `write_project` fills. Editin
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator
 from contextlib import chdir, closing, contextmanager, suppress
 from pathlib import Path
@@ -163,7 +164,9 @@ def write_runs(folder: Path) -> dict[str, Any]:
             raise KeyboardInterrupt
         return loss_and_grad(model, params, batch)
 
-    with patch.object(LogisticRegression, "loss_and_grad", interrupt), suppress(KeyboardInterrupt):
+    # On a slow machine, a progress update would come before the interrupt, and add the history and `data.json`.
+    no_updates = patch("paramserver.training.in_process.client.UPDATE_INTERVAL_S", math.inf)
+    with no_updates, patch.object(LogisticRegression, "loss_and_grad", interrupt), suppress(KeyboardInterrupt):
         train(folder / "unfinished")
     return {"finished": predictions(result.model), "unfinished": predictions(ps.load(folder / "unfinished"))}
 

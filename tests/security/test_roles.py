@@ -96,8 +96,12 @@ def test_every_rpc_allows_exactly_the_roles_in_the_documented_table(cluster: Clu
             with using(key), open_channel(server.address) as channel:
                 for method in (each for each in METHODS if not re.search(missing, each)):
                     code, details = call(channel, method)
-                    # A follower that lacks the requested copy of θ answers UNAVAILABLE, so that the client retries.
-                    assert code.name in ANSWERS or details.startswith("there is no capture 0"), (method, details)
+                    if method.endswith("PartitionService/Read") and code is not DENIED:
+                        # The follower lacks the requested copy of θ, and this code makes a client try again.
+                        assert code is grpc.StatusCode.UNAVAILABLE, details
+                        assert details.startswith("there is no capture 0")
+                    else:
+                        assert code.name in ANSWERS, (method, details)
                     if method == UNLISTED:
                         assert "no key may call" in details
                         continue
