@@ -229,13 +229,14 @@ def _exclusion_reason(path: Path, folder: Path) -> str:
     if not os.access(path, os.R_OK) or not (path.is_dir() or path.is_file()):
         return "it cannot be read"
     if path.is_dir():
-        return "it holds runs or installed packages" if _is_special_folder(path) else ""
+        return "it holds runs or installed packages" if is_special_folder(path) else ""
     if _may_be_key(path):
         return "it may be a key"
     return _TOO_LARGE_REASON if path.stat().st_size > MAX_FILE_BYTES else ""
 
 
-def _is_special_folder(folder: Path) -> bool:
+def is_special_folder(folder: Path) -> bool:
+    """Return whether a folder holds runs, a server's state or a Python environment."""
     if folder.name == "runs" or RETURNED_FOLDER.fullmatch(folder.name):
         return True
     return any(all((folder / name).exists() for name in mark) for mark in _SPECIAL_FOLDER_MARKERS)

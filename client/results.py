@@ -2,7 +2,7 @@
 
     runs/train/
         files-3fa9c2-d1e0b7a4/  the files of one job, named after its id and the version of its project
-        files                   a link to the folder that was fetched last
+        files                   a link to the folder that was fetched last; a failed job does not move it
 
 The next attempt of a job begins with the files in its folder, so a log keeps its lines and the user's edits stay.
 """
@@ -100,8 +100,12 @@ def unfetched_results(client: InternalClient, job_id: str) -> Summary | None:
     return None
 
 
-def fetch_into_run(client: InternalClient, job_id: str, run: Path, unless_fetched: bool = False) -> Fetched | None:
+def fetch_into_run(
+    client: InternalClient, job_id: str, run: Path, unless_fetched: bool = False, is_done: bool = True
+) -> Fetched | None:
     """Write the files of a job to its folder in a run directory; None if there are none.
+
+    Unless the job `is_done`, a link to earlier files stays as it is.
 
     Raises:
         ProtocolError: if the files are damaged, or a name would leave the folder. Nothing is written then.
@@ -119,7 +123,7 @@ def fetch_into_run(client: InternalClient, job_id: str, run: Path, unless_fetche
             f"the job's files cannot be written to {run}: {error}. The server still has them: free some space or "
             "remove the obstacle, then run the same command again"
         ) from None
-    if fetched is not None:
+    if fetched is not None and (is_done or not (run / LATEST_FILES_LINK).exists()):
         _link_as_latest(fetched.folder)
     return fetched
 

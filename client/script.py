@@ -13,13 +13,13 @@ import shlex
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.internal import InternalClient
-from paramserver.client.results import fetch_into_run, send_earlier_results, unfetched_results
+from paramserver.client.results import Fetched, fetch_into_run, send_earlier_results, unfetched_results
 from paramserver.models.files.archive import unpack
 from paramserver.models.files.returned_files import is_returnable
 from paramserver.models.loading.imported_files import sources_of
@@ -28,16 +28,19 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import (
     JobFailed,
     JobLost,
+    NotSaved,
     ParamserverError,
     ProtocolError,
     RequestError,
     ScriptFailed,
     Unreachable,
 )
+from paramserver.wire.job.file_names import LATEST_FILES_LINK
 from paramserver.wire.job.identity import identity_of
+from paramserver.wire.job.names import array_task_suffix
 from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.states import enum_name
-from paramserver.wire.logs import NOTICE_PREFIX
+from paramserver.wire.logs import NOTICE_PREFIX, warn_if_slow
 from paramserver.wire.security.keys import own_key
 from paramserver.wire.security.printable import printable, printable_output
 
@@ -96,20 +99,26 @@ def script_job_id(job: Job, address: str, project: str = "") -> str:
 
 
 def default_run(file: str, arguments: Sequence[str], name: str = "") -> Path:
-    """Return `runs/NAME` for a file or a module, followed by a hash of the arguments and the name if there are any."""
+    """Return `runs/NAME` for a file or a module, with suffixes for any arguments, name and array task."""
     suffix = f"-{hashlib.sha256(repr([[*arguments], name]).encode()).hexdigest()[:8]}" if arguments or name else ""
-    return Path("runs", Path(file).name.removesuffix(".py").removesuffix(".toml") + suffix)
+    return Path("runs", Path(file).name.removesuffix(".py").removesuffix(".toml") + suffix + array_task_suffix())
 
 
 def run_script(
-    client: InternalClient, job: Job, run: Path, *, detach: bool = False, has_own_worker: bool = False
+    client: InternalClient,
+    job: Job,
+    run: Path,
+    *,
+    detach: bool = False,
+    has_own_worker: bool = False,
+    on_interrupt: Callable[[], None] = lambda: None,
 ) -> None:
     """Submit a script unless it is waiting or running, show its output until it ends, and fetch its files into `run`.
 
     If the job is done and only its files are missing, they are fetched without running it again.
 
     Ctrl-C stops the job once it has saved its state. With `has_own_worker`, so does SIGTERM, and a command that has
-    only added its machine to a running job leaves the job as it is.
+    only added its machine to a running job leaves the job as it is. `on_interrupt` is called before the save.
 
     Raises:
         ScriptFailed: with the exit status of the script.
@@ -140,6 +149,7 @@ def run_script(
             return
         reply, last_error = _follow(client, job, job_id, run, after)
     except KeyboardInterrupt as error:
+        on_interrupt()
         is_stopped = not joins_running_job and (has_own_worker or not isinstance(error, Terminated))
         error.add_note(_interrupt(client) if is_stopped else "the job continues")
         raise
@@ -150,7 +160,13 @@ def _interrupt(client: InternalClient) -> str:
     """Stop the client's job after Ctrl-C, and return what the user should know."""
     try:
         client.check_answering()
-        client.stop(reason="interrupted", interrupt=True)
+        with (
+            warn_if_slow(log, "waiting until the script has saved its state; a second Ctrl-C ends the wait"),
+            suppress(NotSaved),
+        ):
+            client.stop(reason="interrupted", interrupt=True)
+        if saved := client.status().durability:
+            log.warning("%s", printable(saved))
     except Unreachable:
         return "the server does not answer, so the job is not stopped; the same command continues it"
     except ParamserverError:
@@ -173,7 +189,7 @@ def _fetch_undelivered(client: InternalClient, job: Job, run: Path, earlier: pb.
     if (unfetched := unfetched_results(client, earlier.job_id)) is None:
         return False
     try:
-        fetched = fetch_into_run(client, earlier.job_id, run)
+        fetched = fetch_into_run(client, earlier.job_id, run, is_done=earlier.state == pb.JOB_STATE_DONE)
     except ProtocolError as error:
         log.warning("%s. The job runs again", error)
         return False
@@ -194,16 +210,25 @@ def _finish(client: InternalClient, job: Job, run: Path, end: pb.ReadOutputRespo
             log.warning("%s", fetched)
         return
     if not end.exit_status:
-        raise JobFailed(f"the job was stopped: {reason}" if state == "stopped" else reason)
+        raise JobFailed(f"the job was stopped: {reason}" if state == "stopped" else reason + _link_remark(run))
+    fetched = None
     if job.project:
         reason += _earlier_file_hint(run, last_error)
     try:
         # A script that failed before `join` has returned nothing, so skip the files of an earlier attempt.
-        if job.project and (fetched := fetch_into_run(client, end.job.job_id, run, unless_fetched=True)):
+        if job.project and (fetched := fetch_into_run(client, end.job.job_id, run, unless_fetched=True, is_done=False)):
             reason += f"; {fetched}"
     except ParamserverError as error:
         reason += f"; {error}"
-    raise ScriptFailed(reason, end.exit_status)
+    raise ScriptFailed(reason + _link_remark(run, fetched), end.exit_status)
+
+
+def _link_remark(run: Path, fetched: Fetched | None = None) -> str:
+    """Return a remark to append to a failure if the link to the latest files could be mistaken for this run's."""
+    link = run / LATEST_FILES_LINK
+    if not link.exists() or (fetched is not None and link.samefile(fetched.folder)):
+        return ""
+    return f"; {link} still holds the files of an earlier run"
 
 
 def _earlier_file_hint(run: Path, error: str) -> str:

@@ -71,7 +71,7 @@ def newest_common_state(directories: Sequence[StateDirectory], newest: Snapshot 
             continue
         follower = CommandRunner(first.job_id, first.job, {}, partition, lambda _: None, lambda *_: None, 0)
         follower.restore_version(directory, version, first.engine.total_steps)
-        snapshots.append(follower.snapshot(is_brief=True))
+        snapshots.append(follower.snapshot())
     return snapshots
 
 

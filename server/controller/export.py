@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
@@ -10,6 +11,7 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.remote.remote_partition import RemotePartition
 from paramserver.server.partition.export import Captured, chain_pieces, in_chunks, merge_pieces, receive_pieces, stream
 from paramserver.server.partition.selection import check_selection, select_current
+from paramserver.server.storage.snapshot import call_now, start_frozen
 from paramserver.snapshots.parameters import Frozen
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.snapshots.transfer import chunks, in_thread
@@ -32,7 +34,7 @@ async def capture(controller: Controller, best: bool = False, selection: pb.Sele
     engine = controller.engine
     remotes = controller.remotes
 
-    def copy() -> tuple[pb.Layout, Frozen]:
+    def copy() -> tuple[pb.Layout, asyncio.Future[Frozen]]:
         store = controller.store
         if store is None or controller.pending.uninitialised:
             if engine.ended:
@@ -46,11 +48,11 @@ async def capture(controller: Controller, best: bool = False, selection: pb.Sele
         for remote in remotes:
             remote.send(pb.FollowRequest(capture=pb.Capture(number=number, best=is_best, selection=selection)))
         if selection is not None:
-            return store.describe(memory=None), select_current(store, selection)
-        return store.describe(memory=None), store.frozen(is_best, is_final=engine.ended)
+            return store.describe(memory=None), call_now(lambda: select_current(store, selection))
+        return store.describe(memory=None), controller.inbox.pause_during(start_frozen(store, is_best, engine.ended))
 
-    layout, local = await controller.inbox.between_events(copy)
-    captured = gather_parts(layout, local, remotes, pb.ReadRequest(number=number))
+    layout, copying = await controller.inbox.between_events(copy)
+    captured = gather_parts(layout, await copying, remotes, pb.ReadRequest(number=number))
     if controller.wal is not None:
         await controller.wal.until_durable()
     return captured
@@ -77,15 +79,15 @@ async def snapshot_chunks(controller: Controller) -> AsyncIterator[pb.SnapshotCh
     """
     number = next(_capture_numbers)
 
-    def copy() -> Snapshot:
-        snapshot = controller.snapshot(on_disk=True)
-        if snapshot.parameters is None:
+    def copy() -> asyncio.Future[Snapshot]:
+        if controller.snapshot(is_brief=True).parameters is None:
             raise nothing_to_copy(controller.engine.phase)
         for remote in controller.remotes:
             remote.send(pb.FollowRequest(capture=pb.Capture(number=number, snapshot=True)))
-        return snapshot
+        return controller.start_snapshot(on_disk=True)
 
-    local = await controller.inbox.between_events(copy)
+    copying = await controller.inbox.between_events(copy)
+    local = await copying
     if controller.wal is not None:
         await controller.wal.until_durable()
     async for chunk in gather_snapshots(local, controller.remotes, pb.ReadRequest(number=number)):

@@ -19,7 +19,7 @@ class Inbox(Generic[Event]):
     """The queue in front of a controller. It is usually empty: an event is handled within the call that brings it.
 
     An event has to wait in two cases. It may arise while another is being handled. Or the inbox is paused, because the
-    current event needs answers from other servers. With one server, a push is handled synchronously.
+    current event needs answers from other servers, or because a thread is copying θ.
 
     Args:
         serve: handles events until `receive` returns None. It is never called while it is running.
@@ -39,6 +39,8 @@ class Inbox(Generic[Event]):
         #: A consequence of the current event. It is handled next, and counts as a part of that event.
         self.follow_up: Event | None = None
         self.is_paused = False
+        #: The number of `pause_during` calls whose delayed events have not all been handled.
+        self._backlogs = 0
         #: Why no more events are handled; None until `close`.
         self.closed_by: ParamserverError | None = None
         #: Called whenever an event has been handled.
@@ -99,6 +101,27 @@ class Inbox(Generic[Event]):
         else:
             self.is_paused = False
             self._wake_controller()
+
+    def pause_during(self, copying: asyncio.Future[T]) -> asyncio.Future[T]:
+        """Deliver nothing until a copy of θ is done, even if the result is cancelled. Call this between events."""
+
+        def end_backlog() -> None:
+            self._backlogs -= 1
+
+        def resume(_: object) -> None:
+            self.is_paused = False
+            self.put(then=end_backlog)
+
+        if not copying.done():
+            self.is_paused = True
+            self._backlogs += 1
+            copying.add_done_callback(resume)
+        return asyncio.shield(copying)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether events wait because of a copy. Workers may then look late, although their messages have arrived."""
+        return self._backlogs > 0
 
     def between_events(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Call a function once every event so far is handled, which is usually at once.

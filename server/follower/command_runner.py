@@ -7,6 +7,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from paramserver.server.controller.remote.remote_partition import fail
 from paramserver.server.engine import events as ev
@@ -18,7 +19,7 @@ from paramserver.server.partition.partition import Partition, log_failure
 from paramserver.server.partition.selection import select_current
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.snapshot import copy_parameters, restore_store
+from paramserver.server.storage.snapshot import call_now, copy_parameters, restore_store, start_frozen, start_snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_reader import records, segments
@@ -52,7 +53,7 @@ class CommandRunner:
         sessions: Mapping[str, Session],
         partition: int,
         send: Send,
-        save: Callable[[Snapshot, int | None], None],
+        save: Callable[[asyncio.Future[Snapshot], int | None], None],
         term: int,
     ) -> None:
         self.job_id = job_id
@@ -68,6 +69,8 @@ class CommandRunner:
         self._failure_reason = ""
         self._send = send
         self._save = save
+        #: The copy of θ that a thread is making, if any. The next command must wait for it.
+        self.copying: asyncio.Future[Any] | None = None
         #: Copies of θ by capture number, and how many times each was handed out.
         self._captures: dict[int, asyncio.Future[Frozen | Snapshot]] = {}
         self._capture_read_counts: Counter[int] = Counter()
@@ -83,10 +86,9 @@ class CommandRunner:
         """This server's part of θ; None before the first parameters."""
         return self.partition.store
 
-    def snapshot(self, is_brief: bool = False, on_disk: bool = False) -> Snapshot:
-        """Copy what a restart needs; for the arguments see `Controller.snapshot`."""
-        is_still = is_brief or self.engine.ended
-        parameters = None if self.store is None else copy_parameters(self.store, is_still, on_disk)
+    def snapshot(self) -> Snapshot:
+        """Return what a restart needs. The parameters are not copied, so they are valid only until the next update."""
+        parameters = None if self.store is None else copy_parameters(self.store, is_still=True)
         return Snapshot(self.job_id, self.submitted, self.engine.state(), parameters, changes=self.changes)
 
     def restore_version(self, directory: StateDirectory | None, version: int, total_steps: int = 0) -> None:
@@ -146,6 +148,8 @@ class CommandRunner:
         """
         captured = self._capture(number)
         await asyncio.wait([captured], timeout=CAPTURE_TTL_S)
+        if not captured.done() and self.copying is not None:
+            await asyncio.wait([self.copying])
         if not captured.done():
             return None
         copied = captured.result()
@@ -338,13 +342,8 @@ class CommandRunner:
                 self._copy_for_readers(effect, store)
 
     def _begin_snapshot(self, common: int | None) -> None:
-        try:
-            snapshot = self.snapshot()
-        except StateError as error:
-            # Training continues, as after any snapshot that fails.
-            self._send(pb.FollowResponse(saved=pb.Saved(error=str(error))))
-            return
-        self._save(snapshot, common)
+        copying = start_snapshot(self.snapshot(), self.store, self.engine.ended, on_disk=False)
+        self._when_copied(copying, lambda: self._save(copying, common))
         if self.wal is not None:
             self.wal.snapshot_begun()
 
@@ -352,21 +351,40 @@ class CommandRunner:
         captured = self._capture(capture.number)
         if captured.done():
             return
+        if self._failure_reason:
+            fail(captured, StateError(f"its parameters may be incomplete: {self._failure_reason}"))
+            return
         began = time.monotonic()
-        try:
-            if self._failure_reason:
-                raise StateError(f"its parameters may be incomplete: {self._failure_reason}")
-            if capture.HasField("selection"):
-                captured.set_result(select_current(store, capture.selection))
-            elif capture.snapshot:
-                captured.set_result(self.snapshot(on_disk=True))
+        self._capture_timers[capture.number].cancel()
+        copying: asyncio.Future[Frozen] | asyncio.Future[Snapshot]
+        if capture.HasField("selection"):
+            copying = call_now(lambda: select_current(store, capture.selection))
+        elif capture.snapshot:
+            copying = start_snapshot(self.snapshot(), store, self.engine.ended, on_disk=True)
+        else:
+            copying = start_frozen(store, capture.best, self.engine.ended)
+
+        def hand_over() -> None:
+            if (error := copying.exception()) is None:
+                captured.set_result(copying.result())
             else:
-                captured.set_result(store.frozen(capture.best, is_final=self.engine.ended))
-        except StateError as error:
-            # Only the reader fails.
-            fail(captured, error)
-        # The coordinator reads only after its own copy, which may take longer than this one.
-        self._drop_capture_after(capture.number, CAPTURE_TTL_S + 2 * (time.monotonic() - began))
+                # Only the reader fails.
+                fail(captured, error)
+            # The coordinator reads only after its own copy, which may take longer than this one.
+            self._drop_capture_after(capture.number, CAPTURE_TTL_S + 2 * (time.monotonic() - began))
+
+        self._when_copied(copying, hand_over)
+
+    def _when_copied(self, copying: asyncio.Future[Any], then: Callable[[], None]) -> None:
+        def finish(_: object) -> None:
+            self.copying = None
+            then()
+
+        if copying.done():
+            then()
+        else:
+            self.copying = copying
+            copying.add_done_callback(finish)
 
 
 def send_job_ended(session: Session, message: pb.TrainRequest) -> None:

@@ -88,7 +88,7 @@ class PartitionService(rpc.PartitionServiceServicer):
                 elif command.HasField("discard"):
                     await self._follower.discard(command.discard.job_id)
                 else:
-                    self._follower.carry_out(command)
+                    await self._follower.carry_out(command)
         finally:
             self._follower.stop_following(cluster)
             for task in tasks:

@@ -13,11 +13,11 @@ from paramserver.server.script_job.watch import ScriptWatch
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.limits import ADMIN_STOP_TIMEOUT_S, FINAL_SAVE_TIMEOUT_S
+from paramserver.wire.limits import ADMIN_STOP_TIMEOUT_S, FINAL_SAVE_TIMEOUT_S, MAX_SAVE_INTERVAL_S
 
 log = logging.getLogger(__name__)
 
-#: The pause between two saves is at least this many times as long as the last save took.
+#: The pause between two saves is this many times as long as the last save took, up to `MAX_SAVE_INTERVAL_S`.
 SAVE_INTERVAL_FACTOR = 30
 
 #: A script that is stopped gets at least this long to reach its next step, where it saves its state.
@@ -68,7 +68,8 @@ class StateSaver:
         """Write a state in the background, and then schedule the next save."""
         began_at = self._clock() - upload_s
         self.due_at = math.inf
-        self._states.add(state, chunks).add_done_callback(lambda done: self._on_written(done.result(), began_at))
+        writing = self._states.add(state, chunks, self._notify)
+        writing.add_done_callback(lambda done: self._on_written(done.result(), began_at))
 
     def _on_written(self, error: str, began_at: float) -> None:
         now = self._clock()
@@ -79,15 +80,17 @@ class StateSaver:
             self._notify(f"{error}. Training continues, and the server keeps the newest state in memory")
         self.disk_error = error
         if self.due_at == math.inf:
-            self.due_at = now + max(self._interval_s, SAVE_INTERVAL_FACTOR * (now - began_at))
+            automatic_s = min(SAVE_INTERVAL_FACTOR * (now - began_at), MAX_SAVE_INTERVAL_S)
+            self.due_at = now + max(self._interval_s, automatic_s)
 
     def describe(self) -> str:
         """Describe what is saved."""
-        if self.disk_error:
-            return self.disk_error
         loops = self._loops.all
         saved = loops[max(loops)].saved if loops else None
-        return "no state is saved yet" if saved is None else f"step {saved.round} is saved"
+        if saved is not None and self.disk_error:
+            saved = self._states.last_written(saved.run)
+        progress = "no state is saved yet" if saved is None else f"step {saved.round} is saved"
+        return f"{self.disk_error}; {progress}" if self.disk_error else progress
 
     async def save_before_stop(self, stopped_by: str) -> None:
         """Give the script the time of a few steps to save its state, and more while a state is arriving."""

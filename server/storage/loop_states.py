@@ -134,6 +134,14 @@ class LoopStates:
             raise
         return chunks
 
+    def last_written(self, run: RunIdentity) -> SavedState | None:
+        """Return the state from which a loop would continue after a restart of the server; None if there is none."""
+        return next(iter(choose(run, self._written()).states), None)
+
+    def _written(self) -> list[SavedState]:
+        """Return the states that are on disk, the newest first."""
+        return [state for serial, state in reversed(self._states.items()) if serial not in self._unwritten]
+
     def files(self) -> list[tuple[SavedState, list[Path]]]:
         """Return each state with its files, the oldest first."""
         files: dict[int, list[Path]] = {}
@@ -161,18 +169,25 @@ class LoopStates:
                 self._thread, _remove_others, self._folder, set(self._states)
             )
 
-    def add(self, state: SavedState, chunks: Sequence[bytes]) -> asyncio.Task[str]:
-        """Keep a state, which can be read at once. The task writes it, and returns why that has failed, if it has."""
+    def add(
+        self, state: SavedState, chunks: Sequence[bytes], notify: Callable[[str], None] = log.info
+    ) -> asyncio.Task[str]:
+        """Keep a state, which can be read at once. The task writes it, and returns why that has failed, if it has.
+
+        `notify` gets a message for each earlier job whose states are deleted to make room.
+        """
         self._serial += 1
         self._states[self._serial] = state
         self._unwritten[self._serial] = chunks
-        task = asyncio.create_task(self._write(self._serial, state, chunks))
+        task = asyncio.create_task(self._write(self._serial, state, chunks, notify))
         self._writing.add(task)
         task.add_done_callback(self._writing.discard)
         task.add_done_callback(lambda _task: release_free_memory())
         return task
 
-    async def _write(self, serial: int, state: SavedState, chunks: Sequence[bytes]) -> str:
+    async def _write(
+        self, serial: int, state: SavedState, chunks: Sequence[bytes], notify: Callable[[str], None]
+    ) -> str:
         error = ""
         in_thread = asyncio.get_running_loop().run_in_executor
         try:
@@ -181,11 +196,18 @@ class LoopStates:
         except OSError as failure:
             error = f"the server cannot write the state: {failure.strerror or failure}"
         obsolete = self._obsolete(serial, state.run)
+        trained_before = self._trained_jobs(state.run.key)
         for old_serial in obsolete:
             del self._states[old_serial]
             self._unwritten.pop(old_serial, None)
+        for job_id in sorted(set(trained_before) - set(self._trained_jobs(state.run.key))):
+            notify(f"the saved state of run {job_id} was deleted; those of the last {self._kept_jobs} runs are kept")
         await in_thread(self._thread, _remove_files, [*map(self._file, obsolete)])
         return error
+
+    def _trained_jobs(self, key: str) -> list[str]:
+        """Return the ids of a key's jobs that have at least one step on disk, the newest first."""
+        return [*dict.fromkeys(state.run.job_id for state in self._written() if state.run.key == key and state.round)]
 
     def _obsolete(self, serial: int, run: RunIdentity) -> list[int]:
         """Return the serials that a new state supersedes. An unwritten state never supersedes a state on disk."""
@@ -199,8 +221,8 @@ class LoopStates:
             number for number in self._unwritten if number in same_loop or earlier.get(number, run).job_id != run.job_id
         }
         if serial not in self._unwritten:
-            jobs = [*dict.fromkeys([run.job_id, *(other.job_id for other in reversed(same_key.values()))])]
-            obsolete.update(number for number, other in same_key.items() if other.job_id in jobs[self._kept_jobs :])
+            kept = {run.job_id, *self._trained_jobs(run.key)[: self._kept_jobs]}
+            obsolete.update(number for number, other in same_key.items() if other.job_id not in kept)
             obsolete.update([number for number in same_loop if number not in obsolete][: 1 - KEPT_SNAPSHOTS])
         return sorted(obsolete)
 

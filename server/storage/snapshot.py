@@ -2,17 +2,60 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import TypeVar
+
 from paramserver.server.partition.embeddings.memory import check_room
 from paramserver.server.partition.embeddings.tablestore import TableStore
 from paramserver.server.partition.store import Store
 from paramserver.snapshots.parameters import Contents, Frozen, Parameters
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.system.mapped_files import is_mapped
+from paramserver.system.mapped_files import is_large, is_mapped
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.partitions import partition_layouts
+
+T = TypeVar("T")
+
+
+def start_snapshot(brief: Snapshot, store: Store | None, is_final: bool, on_disk: bool) -> asyncio.Future[Snapshot]:
+    """Begin to copy a snapshot whose parameters are views of a store. No update may happen until that is done.
+
+    With `is_final`, no update follows, so nothing is copied. For `on_disk`, see `Store.copy_tables`.
+    """
+    if store is None or brief.parameters is None or is_final:
+        return call_now(lambda: brief)
+    # Drop the views, because a table cannot grow in place while they exist.
+    rest = replace(brief, parameters=None)
+    return _start_copy(store, lambda: replace(rest, parameters=copy_parameters(store, on_disk=on_disk)))
+
+
+def start_frozen(store: Store, best: bool, is_final: bool) -> asyncio.Future[Frozen]:
+    """Begin `Store.frozen`. No update may happen until it is done."""
+    freeze = partial(store.frozen, best, is_final)
+    return call_now(freeze) if best or is_final else _start_copy(store, freeze)
+
+
+def _start_copy(store: Store, copy: Callable[[], T]) -> asyncio.Future[T]:
+    """Copy a large store in a thread, so that the server still answers pings and health checks."""
+    if is_large(store.theta.nbytes + (0 if store.tables is None else store.tables.nbytes)):
+        return asyncio.get_running_loop().run_in_executor(None, copy)
+    return call_now(copy)
+
+
+def call_now(function: Callable[[], T]) -> asyncio.Future[T]:
+    """Call a function, and return its result or its error as a future that is done."""
+    done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    try:
+        done.set_result(function())
+    except Exception as error:
+        done.set_exception(error)
+    return done
 
 
 def copy_parameters(store: Store, is_still: bool = False, on_disk: bool = False) -> Parameters:

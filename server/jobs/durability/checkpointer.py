@@ -9,9 +9,11 @@ from collections.abc import Awaitable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.remote.remote_partition import Answer, RemotePartition
 from paramserver.server.controller.running_job import RunningJob, has_valid_state
 from paramserver.server.engine import events as ev
+from paramserver.server.storage.snapshot import call_now
 from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.snapshots.snapshot import Snapshot
@@ -25,6 +27,9 @@ RETRY_INTERVAL_S = 1.0
 
 #: Phases that begin with a snapshot, of the first or the last θ.
 _MILESTONE_PHASES = ("train", "done", "stopped")
+
+#: A snapshot that has begun: the copy of this server's state, and the answers of the other servers.
+_Parts = tuple[asyncio.Future[Snapshot], list[Answer]]
 
 
 class Checkpointer:
@@ -288,22 +293,30 @@ class Checkpointer:
         pending.add_done_callback(lambda done: self._on_written(done, taken_at))
         return pending
 
-    async def _copy_now(self) -> tuple[Snapshot, list[Answer]]:
+    async def _copy_now(self) -> _Parts:
         return self._copy()
 
-    def _copy(self) -> tuple[Snapshot, list[Answer]]:
-        """Copy this server's state, and tell the others to save theirs."""
+    def _copy(self) -> _Parts:
+        """Tell the other servers to save their state, and copy this server's at the same time."""
         if not has_valid_state(self._controller):
             # Never snapshot a failed job: the snapshot would have no parameters, and would replace usable ones.
             raise StateError("the job has failed; its earlier snapshots stay")
-        snapshot = self._controller.snapshot()
+        controller = self._controller
+        answers = [remote.save(self._common_version) for remote in self._remotes]
+        copying = controller.start_snapshot() if isinstance(controller, Controller) else call_now(controller.snapshot)
         self._saved_state = self._state
         if self._wal is not None:
             self._wal.snapshot_begun()
-        return snapshot, [remote.save(self._common_version) for remote in self._remotes]
+        return copying, answers
 
-    async def _write(self, copying: Awaitable[tuple[Snapshot, list[Answer]]]) -> Saved:
-        snapshot, answers = await copying
+    async def _write(self, beginning: Awaitable[_Parts]) -> Saved:
+        copying, answers = await beginning
+        try:
+            snapshot = await copying
+        except Exception:
+            # Let the followers finish, or the next attempt could make each of them hold two copies.
+            await asyncio.gather(*answers, return_exceptions=True)
+            raise
         for answer in answers:
             if error := (await answer).saved.error:
                 raise StateError(f"a follower could not write it: {error}")
@@ -317,9 +330,9 @@ class Checkpointer:
         return saved._replace(theta_sha256="") if answers else saved
 
     def _adapt_interval(self, cost_s: float) -> None:
-        before_s = self.interval_s
+        """Count an automatic interval from the end of the snapshot that has just been written."""
         self._cost_s = cost_s
-        if self.interval_s != before_s and not self._timer.cancelled():
+        if not self._controller.job.server.snapshot_every_s and not self._timer.cancelled():
             self._timer.cancel()
             self._timer = self._start_timer()
 

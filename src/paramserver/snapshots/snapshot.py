@@ -318,9 +318,9 @@ def versions_compatible(follower_version: int, version: int, job: Job) -> bool:
     return follower_version == version or (job.optimizer.uses_line_search and follower_version == version - 1)
 
 
-def theta_of(snapshots: Sequence[Snapshot], best: bool) -> dict[str, Array]:
+def theta_of(snapshots: Sequence[Snapshot], best: bool, path: Path | None = None) -> dict[str, Array]:
     """Return θ by tensor name from `newest_snapshots`; see `whole_theta`."""
     stored = [each.parameters for each in snapshots if each.parameters is not None]
     best = best and all(each.best is not None for each in stored)
     parts = [each.best if best and each.best else Frozen(0, each.theta, each.tables) for each in stored]
-    return whole_theta(stored[0].layout.whole, parts)
+    return whole_theta(stored[0].layout.whole, parts, path)

@@ -10,6 +10,7 @@ import glob
 import logging
 import os
 import secrets
+import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import BinaryIO, cast
 
 from paramserver.system import disk
+from paramserver.system.mapped_files import is_large
 from paramserver.system.windows import access as windows_access
 
 log = logging.getLogger(__name__)
@@ -97,6 +99,19 @@ def write_text(path: Path, text: str, mode: int = 0o666) -> None:
     """Write a text file atomically."""
     with atomically(path, mode) as file:
         file.write(text.encode())
+
+
+def copy_file(source: Path, target: Path) -> None:
+    """Replace a file atomically with a copy of another. A large file gets a hard link instead, where possible."""
+    remove_unfinished(target)
+    if is_large(source.stat().st_size):
+        link = temporary_name(target)
+        with suppress(OSError):
+            os.link(source, link)
+            disk.replace(link, target)
+            return
+    with source.open("rb") as original, atomically(target) as copy:
+        shutil.copyfileobj(original, copy)
 
 
 def make_private(path: Path) -> None:

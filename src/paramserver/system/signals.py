@@ -30,8 +30,8 @@ _WAKE_INTERVAL_S = 0.1
 _UNSAFE_TO_INTERRUPT = ("threading", "grpc")
 #: A signal that could not interrupt the program is sent again after this time.
 _RESEND_DELAY_S = 0.01
-#: SIGTERM and SIGHUP are ignored for this long after an interruption. A closing terminal and systemd send two signals,
-#: and the second must not interrupt the cleanup.
+#: SIGTERM and SIGHUP are ignored during the cleanup after an interruption, and for at least this long. Schedulers,
+#: systemd and a closing terminal send several signals.
 _DUPLICATE_WINDOW_S = 1.0
 
 log = logging.getLogger(__name__)
@@ -166,7 +166,7 @@ class _RaisingHandler:
         self._places: dict[int, tuple[CodeType, int]] = {}
 
     def on_signal(self, number: int, frame: FrameType | None) -> None:
-        if number != signal.SIGINT and time.monotonic() < self._raised_at + _DUPLICATE_WINDOW_S:
+        if number != signal.SIGINT and self._is_cleaning_up():
             return
         if frame is not None and self._must_postpone(number, frame):
             self._places[number] = (frame.f_code, frame.f_lasti)
@@ -183,6 +183,10 @@ class _RaisingHandler:
         else:
             self._report(discarded)
 
+    def _is_cleaning_up(self) -> bool:
+        is_recent = time.monotonic() < self._raised_at + _DUPLICATE_WINDOW_S
+        return is_recent or (self._raised_at > -math.inf and count_interruptions() > 0)
+
     def _must_postpone(self, number: int, frame: FrameType) -> bool:
         module = str(frame.f_globals.get("__name__"))
         if module == __name__:
@@ -192,6 +196,41 @@ class _RaisingHandler:
         # A thread that is still at the same instruction is assumed to be waiting, where an exception is safe.
         is_waiting = self._places.get(number) == (frame.f_code, frame.f_lasti)
         return module.partition(".")[0] in _UNSAFE_TO_INTERRUPT and not is_waiting
+
+
+def count_interruptions() -> int:
+    """Return how many `KeyboardInterrupt`s this thread is handling: 2 if Ctrl-C has interrupted a cleanup."""
+    count = 0
+    error = sys.exception()
+    while error is not None:
+        count += isinstance(error, KeyboardInterrupt)
+        error = error.__context__
+    return count
+
+
+@contextmanager
+def until_second_ctrl_c() -> Iterator[None]:
+    """Hold back termination signals until the block ends, except for a Ctrl-C that follows another signal."""
+    is_main = threading.current_thread() is threading.main_thread()
+    former = {number: signal.getsignal(number) for number in TERMINATION_SIGNALS}
+    # Leave out the handlers of C code, which Python could not restore.
+    former = {number: handler for number, handler in former.items() if is_main and handler is not None}
+    held: list[int] = []
+
+    def hold(number: int, _frame: FrameType | None) -> None:
+        if number == signal.SIGINT and (held or count_interruptions()):
+            raise KeyboardInterrupt
+        held.append(number)
+
+    try:
+        for number in former:
+            handle(number, hold)
+        yield
+    finally:
+        for number, handler in former.items():
+            signal.signal(number, handler)
+    if held:
+        signal.raise_signal(held[0])
 
 
 def signal_of(interruption: KeyboardInterrupt) -> int:

@@ -100,6 +100,14 @@ class LocalProcess(Supervised):
         tail = self._log.read_text(encoding="utf-8", errors="replace").splitlines()[-_TAIL_LINES:]
         return "\n".join([f"{self.exit_reason()}; the end of {self._log}:", *(f"  {line}" for line in tail)])
 
+    def exit_error(self) -> str:
+        """Return the error with which the process has ended its log, or else how it ended."""
+        with suppress(OSError):
+            last_line = self.exit_report().splitlines()[-1].strip()
+            if self.process.returncode > 0 and last_line.startswith("error: "):
+                return last_line.removeprefix("error: ")
+        return self.exit_reason()
+
     def _rank(self) -> dict[str, str]:
         """Return the environment variable that a worker uses to choose one of several GPUs."""
         kind, _, number = self.name.partition("-")

@@ -110,7 +110,10 @@ MAX_SELECTED_VALUES = 1 << 26
 #: Seconds for which the calls of a named key may keep all other calls waiting.
 TIME_SLICE_S = 0.05
 
-#: Seconds for which a stopped script may keep sending its state.
+#: Longest automatic pause between the end of one snapshot, or of a script's save, and the next, in seconds.
+MAX_SAVE_INTERVAL_S = 600.0
+
+#: Seconds for which a stopped script may keep sending its state, and a run's own server may write its last snapshot.
 FINAL_SAVE_TIMEOUT_S = 600.0
 
 #: Replaces `FINAL_SAVE_TIMEOUT_S` if an admin stops another key's script.
@@ -145,6 +148,9 @@ MAX_JOB_LIST_CHARS = 4 * MAX_JOB_CHARS
 
 #: Number of finished jobs that the server remembers for each key.
 MAX_FINISHED = 1000
+
+#: A run directory keeps this many trained versions of a program or a script, so that an edit can be undone.
+KEPT_VERSIONS = 5
 
 #: The default of `serve --keep-jobs`: the number of finished jobs of each key whose results stay on disk.
 KEPT_JOBS = 100

@@ -9,6 +9,8 @@ import os
 import re
 import sys
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from types import TracebackType
 
@@ -21,6 +23,9 @@ NOTICE_PREFIX = "paramserver: "
 
 #: A missing process causes a warning only after this many seconds, because processes start and end in any order.
 OUTAGE_LOG_DELAY_S = 5.0
+
+#: `warn_if_slow` explains a wait after this many seconds.
+_SLOW_AFTER_S = 2.0
 
 _TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 #: Matches the level and the logger as `_TEXT_FORMAT` and `_Json` write them.
@@ -115,6 +120,20 @@ def quiet_grpc() -> None:
 def duration(seconds: float) -> str:
     """Return a duration for a message, such as `45 s` or `10 minutes`."""
     return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} minutes"
+
+
+@contextmanager
+def warn_if_slow(log: logging.Logger, message: str) -> Iterator[None]:
+    """Log a warning during the block if it takes long enough for the user to wonder."""
+    timer = threading.Timer(_SLOW_AFTER_S, log.warning, ["%s", message])
+    timer.daemon = True
+    # Python starts no thread while it exits, as in an `atexit` function.
+    with suppress(RuntimeError):
+        timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 def warn_once(log: logging.Logger, message: str) -> None:

@@ -16,7 +16,7 @@ from paramserver.system.new_files import write_text
 from paramserver.wire.errors import ProtocolError, StateError
 
 #: What processes send each other, and what a worker computes for a job.
-PROTOCOL = 13
+PROTOCOL = 14
 
 #: A saved model: its files, and how it turns new data into features. Runs and snapshots contain models, so
 #: `STATE_FORMAT` and `CACHE_FORMAT` must rise with it.

@@ -218,9 +218,9 @@ class LocalCluster:
         return {member.name: member.process.pid for member in members if member.alive}
 
     def stop(self) -> None:
-        """Stop the workers, then the servers, with SIGTERM; send SIGKILL after `STOP_GRACE_S` or on Ctrl-C.
+        """Stop the workers, and then the servers.
 
-        The coordinator stops before the other servers, because it needs them for its last snapshot.
+        With `state`, this waits until the servers have saved their job, for up to ten minutes or until a second Ctrl-C.
         """
         self._is_stopped = True
         with self._cleanup:

@@ -19,13 +19,16 @@ STOP_GRACE_S = 5.0
 _POLL_INTERVAL_S = 0.01
 
 
-def stop_processes(*groups: Sequence[Supervised]) -> None:
-    """Stop one group after the other with SIGTERM and, after `STOP_GRACE_S` seconds or Ctrl-C, with SIGKILL."""
+def stop_processes(*groups: Sequence[Supervised], grace_s: float | None = None) -> None:
+    """Stop one group after the other with SIGTERM and, after `grace_s` seconds or Ctrl-C, with SIGKILL.
+
+    The default is `STOP_GRACE_S`.
+    """
     try:
         for group in groups:
             for member in group:
                 member.process.terminate()
-            deadline = time.monotonic() + STOP_GRACE_S
+            deadline = time.monotonic() + (grace_s or STOP_GRACE_S)
             for member in group:
                 with suppress(subprocess.TimeoutExpired):
                     member.process.wait(max(0.0, deadline - time.monotonic()))

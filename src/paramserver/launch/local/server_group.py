@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import logging
+import signal
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
 from paramserver.launch.local.processes import START_TIMEOUT_S, stop_processes, wait_until
+from paramserver.server.storage.loop_states import LOOPS_FOLDER
+from paramserver.snapshots.files import stored_jobs
+from paramserver.system.signals import count_interruptions, until_second_ctrl_c
 from paramserver.system.supervisor import LocalProcess, Supervised, Supervisor
 from paramserver.wire.errors import JobFailed
+from paramserver.wire.limits import FINAL_SAVE_TIMEOUT_S, KEPT_VERSIONS
+from paramserver.wire.logs import warn_if_slow
 from paramserver.wire.security.keys import use_key_for
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.address import join_address, split_address
+
+log = logging.getLogger(__name__)
 
 
 class ServerGroup:
@@ -63,8 +72,8 @@ class ServerGroup:
             options += ["--base", str(self._base), "--unrestricted"]
         if is_for_one_job:
             # Keep only a few past jobs: every edit of a script creates a new job, whose saved states may be large.
-            options += ["--one-job", "--keep-jobs", "5"]
-        server = ServerProcess(name, self._logs, module, options, key, listen, has_state=state is not None)
+            options += ["--one-job", "--keep-jobs", str(KEPT_VERSIONS)]
+        server = ServerProcess(name, self._logs, module, options, key, listen, state)
         self.processes[place.partition] = server
         return server
 
@@ -75,28 +84,46 @@ class ServerGroup:
             JobFailed: if one has died too often, or has no state directory, so that its job is gone.
         """
         for server in self.processes.values():
-            if not server.alive and not (server.has_state and self._supervisor.keep_running(server)):
+            if not server.alive and not (server.state and self._supervisor.keep_running(server)):
                 raise JobFailed(server.exit_report())
 
-    def stop(self, workers: Sequence[Supervised] = ()) -> None:
-        """Stop `workers`, then the coordinator, and then the followers, which it needs for its last snapshot."""
+    def stop(self, workers: Sequence[Supervised] = (), waits_for_save: bool = True) -> None:
+        """Stop `workers`, then the coordinator, and then the followers, which it needs for its last snapshot.
+
+        With `waits_for_save`, a server with a state directory is killed only after `FINAL_SAVE_TIMEOUT_S` or a second
+        Ctrl-C, and a failed save is logged.
+        """
         coordinator = [server for partition, server in self.processes.items() if partition == 0]
         followers = [server for partition, server in self.processes.items() if partition != 0]
         self.processes = {}
-        stop_processes(workers, coordinator, followers)
+        if not waits_for_save or not any(server.state for server in (*coordinator, *followers)):
+            stop_processes(workers, coordinator, followers)
+            return
+        notice = (
+            f"the server is saving its state; waiting for up to {FINAL_SAVE_TIMEOUT_S / 60:g} minutes. A second Ctrl-C "
+            "kills it, and loses the steps since its last snapshot"
+        )
+        with until_second_ctrl_c(), ExitStack() as stack:
+            for server in coordinator:
+                stack.callback(server.log_failed_save)
+            stack.callback(stop_processes, coordinator, followers)
+            stop_processes(workers)
+            if count_interruptions() < 2:
+                with warn_if_slow(log, notice):
+                    stop_processes(coordinator, followers, grace_s=FINAL_SAVE_TIMEOUT_S)
 
 
 class ServerProcess(LocalProcess):
     """A server that writes its address to `LOGS/NAME.address`, and keeps its port if it is restarted."""
 
     def __init__(
-        self, name: str, logs: Path, module: str, options: Sequence[str], key: str, listen: str, has_state: bool
+        self, name: str, logs: Path, module: str, options: Sequence[str], key: str, listen: str, state: Path | None
     ) -> None:
         self.address_file = logs / f"{name}.address"
         self.address_file.unlink(missing_ok=True)
         #: Where the server listens. After `wait_for_address`, the port is never 0.
         self.listen = listen
-        self.has_state = has_state
+        self.state = state
         self._key = key
         self._options = ("--address-file", str(self.address_file), *options)
         super().__init__(name, logs, module, "--listen", listen, *self._options, key=key)
@@ -117,6 +144,17 @@ class ServerProcess(LocalProcess):
         self.listen = join_address(host, port)
         self.arguments = ("--listen", self.listen, *self._options)
         return join_address(local_host(host), port)
+
+    def log_failed_save(self) -> None:
+        """Log the last saved step if this server has ended without saving its state."""
+        # SIGTERM itself ends a server only before or after it serves, and status 2 means that it has refused to start.
+        if self.state is None or self.process.returncode in (0, 2, -signal.SIGTERM):
+            return
+        steps = [steps for _, steps in stored_jobs(self.state)]
+        if (self.state / LOOPS_FOLDER).exists():
+            log.error("the script's last state may not be saved: %s", self.exit_error())
+        elif steps:
+            log.error("the final save has failed: %s. The last saved step is %d", self.exit_error(), max(steps))
 
     def wait_and_use_key(self, cleanup: ExitStack) -> str:
         """Wait for the address, and return it. This process uses the server's key there until `cleanup` closes."""

@@ -33,6 +33,8 @@ class Group(NamedTuple):
     #: The addresses of the server and of the rendezvous; empty if the ranks find them through the run directory.
     server: str = ""
     rendezvous: str = ""
+    #: Equal for ranks that were started together, and different for other launches, as far as the launcher tells.
+    launch_id: str = ""
 
 
 def find_group(environment: Mapping[str, str]) -> Group | None:
@@ -48,13 +50,14 @@ def find_group(environment: Mapping[str, str]) -> Group | None:
     # Treat a Slurm batch script as a single process: it has a rank, but runs only once.
     if "SLURM_PROCID" in names and not size:
         return None
+    launch_id = _launch_id(environment, size)
     if environment.get("LOCAL_WORLD_SIZE") == str(size):
-        return Group(rank, size)
+        return Group(rank, size, launch_id=launch_id)
     host = environment.get("MASTER_ADDR")
     # With only MASTER_ADDR set, the ranks find each other through the shared run directory. Fixed ports would prevent
     # two runs from sharing a machine.
     if not host or not any(map(environment.get, ("MASTER_PORT", RUN_VARIABLE, KEY_VARIABLE, FILE_VARIABLE))):
-        return Group(rank, size, is_on_one_machine=size == 1)
+        return Group(rank, size, is_on_one_machine=size == 1, launch_id=launch_id)
     port = read_int_variable(environment, "MASTER_PORT") or DEFAULT_PORT
     # Use the next port under torchrun, which occupies MASTER_PORT itself.
     is_port_in_use = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
@@ -62,7 +65,19 @@ def find_group(environment: Mapping[str, str]) -> Group | None:
     rendezvous = join_address(host, port + 2)
     if fault := address_fault(rendezvous):
         raise RequestError(f"MASTER_ADDR and MASTER_PORT + 2 give the address {rendezvous!r}: {fault}")
-    return Group(rank, size, False, server, rendezvous)
+    return Group(rank, size, False, server, rendezvous, launch_id)
+
+
+def _launch_id(environment: Mapping[str, str], world_size: int) -> str:
+    if "OMPI_COMM_WORLD_RANK" in environment:
+        # Open MPI passes other variables only to the ranks on its own machine.
+        names = ["PMIX_NAMESPACE"]
+    else:
+        names = ["SLURM_JOB_ID", "SLURM_RESTART_COUNT", "TORCHELASTIC_RUN_ID", "MASTER_PORT"]
+        # The ranks may be in several steps, for example if each node has its own `srun`.
+        if environment.get("SLURM_STEP_NUM_TASKS") == str(world_size):
+            names.append("SLURM_STEP_ID")
+    return " ".join(f"{name}={environment[name]}" for name in names if environment.get(name))
 
 
 def is_one_of_several(environment: Mapping[str, str]) -> bool:

@@ -55,16 +55,24 @@ class Leader:
         base: the directory from which the servers load methods; None: they load no code.
         world_size: the number of ranks to wait for.
         restarts: maximum number of restarts of the server.
+        launch_id: only ranks with this id may join; see `Group.launch_id`.
     """
 
     def __init__(
-        self, folder: Path, key: str, listen: str, base: Path | None, world_size: int = 0, restarts: int = MAX_RESTARTS
+        self,
+        folder: Path,
+        key: str,
+        listen: str,
+        base: Path | None,
+        world_size: int = 0,
+        restarts: int = MAX_RESTARTS,
+        launch_id: str = "",
     ) -> None:
         self._folder = folder
         self.key = key
         self._listen = listen
         self._world_size = world_size
-        self.roster = Roster()
+        self.roster = Roster(launch_id)
         self._servers = ServerGroup(folder / "logs", base, Supervisor(folder / "logs/supervisor.log", restarts))
         #: Cleanup that runs only after the server has stopped, because its last snapshot needs the followers.
         self.stack = ExitStack()
@@ -94,6 +102,7 @@ class Leader:
 
     def __exit__(self, *_: object) -> None:
         with self.stack:
+            self.roster.announce_stop()
             self.stop_server()
 
     def listen_for_ranks(self, port: int = 0) -> list[str]:
@@ -230,7 +239,7 @@ class Leader:
 
     def restart(self) -> None:
         """Stop all servers, and start them again."""
-        self.stop_server()
+        self.stop_server(waits_for_save=False)
         self.start(self._has_state, self._is_for_one_job)
         self.roster.open(split_address(self.address)[1], self._shards)
 
@@ -239,9 +248,9 @@ class Leader:
         for check in self.checks:
             check()
 
-    def stop_server(self) -> None:
-        """Stop the server of this machine."""
-        self._servers.stop()
+    def stop_server(self, waits_for_save: bool = True) -> None:
+        """Stop the server of this machine; see `ServerGroup.stop`."""
+        self._servers.stop(waits_for_save=waits_for_save)
 
     def wait_for_added_machines(self) -> None:
         """Keep the server running until the workers know that the job has ended, or have been silent for a minute."""
@@ -255,6 +264,7 @@ class Leader:
 
     def end(self, failure: str = "", waits: bool = True) -> None:
         """Stop the server, and tell the ranks that the run is over, and why if it has failed."""
+        self.roster.announce_stop()
         self.stop_server()
         self.roster.end(failure)
         # Backdate the ranks that have never reported, so that the wait for them ends after `_LATE_RANK_TIMEOUT_S`.

@@ -28,7 +28,8 @@ from paramserver.system.cores import (
 from paramserver.system.linux.namespaces import boot_id, namespace
 from paramserver.system.new_files import atomically
 from paramserver.system.supervisor import MAX_RESTARTS, LocalProcess, Supervisor
-from paramserver.wire.errors import JobFailed
+from paramserver.wire.errors import JobFailed, RunInUse
+from paramserver.wire.limits import FINAL_SAVE_TIMEOUT_S
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.interfaces import any_host
@@ -44,14 +45,19 @@ _STARTUP_REPORT_INTERVAL_S = 0.1
 #: With more ranks than this, the pauses grow up to tenfold, so that the roster is not flooded.
 _MANY_RANKS = 50
 
+#: A new rank that is refused keeps trying for this long, because its own leader may yet get the run directory.
+_REFUSED_TIMEOUT_S = 20.0
 
-def describe(rank: int, processes: int = 0, folder: Path | None = None) -> Member:
+
+def describe(rank: int, processes: int = 0, folder: Path | None = None, launch_id: str = "") -> Member:
     """Return what this process can offer as a rank. It needs the run directory `folder` only to offer a server."""
     gpus = tuple(listed_gpus() or ())
     # A model that was given several GPUs may use all of them, so only single GPUs are pooled.
     container = namespace("mnt"), reachable_cores(), gpu_devices(), gpus if len(gpus) > 1 else len(gpus)
     return Member(
         rank=rank,
+        launch_id=launch_id,
+        process=os.urandom(8).hex(),
         machine=f"{boot_id() or socket.gethostname()} {namespace('net')}",
         container=repr(container),
         cores=tuple(bound_cores()),
@@ -118,6 +124,8 @@ class Rank:
         self._answered_at = time.monotonic()
         #: Whether the last report got no answer.
         self.is_alone = False
+        #: When and why a leader first refused this rank; None if none has, or one has accepted it since.
+        self._refused: tuple[float, str] | None = None
         self._error: Exception | None = None
         self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._keep_reporting, name="rank", daemon=True)
@@ -130,16 +138,27 @@ class Rank:
         with ExitStack() as stack:
             # Join the thread: if it were still in native code when Python exits, it could abort the process.
             stack.callback(self._thread.join)
+            # Keep reporting until the followers have saved, or the leader would restart its server meanwhile.
+            stack.callback(self._is_closed.set)
             stack.callback(self._followers.stop, self._workers)
             if self._program is not None:
                 stack.callback(self._program.pipes.close)
                 stack.callback(self._program.stop)
-            stack.callback(self._is_closed.set)
-            is_awaited = self._followers.processes or (self._program is not None and self._member.rank)
-            if isinstance(error, KeyboardInterrupt) and is_awaited:
-                # Stay briefly, in case the leader was interrupted too. It needs the followers for its final snapshot,
-                # and `mpirun` would kill it as soon as this rank exits, before it has saved a program's θ.
-                wait_until(lambda: self.is_alone, timeout_s=STOP_GRACE_S)
+            if isinstance(error, KeyboardInterrupt) and self._member.rank:
+                self._wait_for_final_save()
+
+    def _wait_for_final_save(self) -> None:
+        """Stay while the leader saves the run, if it was interrupted too.
+
+        It may need this rank's servers or processes for that, and many launchers kill all ranks as soon as one exits.
+        """
+
+        def is_leader_gone() -> bool:
+            return self.is_alone or not self._thread.is_alive()
+
+        wait_until(is_leader_gone, timeout_s=STOP_GRACE_S)
+        if self.answer is not None and self.answer.role.is_stopping:
+            wait_until(is_leader_gone, timeout_s=FINAL_SAVE_TIMEOUT_S)
 
     @property
     def silent_s(self) -> float:
@@ -154,7 +173,7 @@ class Rank:
     def _keep_reporting(self) -> None:
         try:
             while True:
-                answer = self._reporter(self._member)
+                answer = self._report()
                 self.is_alone = answer is None
                 if answer is not None:
                     self.answer = answer
@@ -169,11 +188,30 @@ class Rank:
         finally:
             self._reporter.close()
 
+    def _report(self) -> Answer | None:
+        """Report, and return the answer of this rank's own leader; None if there is none."""
+        answer = self._reporter(self._member)
+        if answer is not None and not answer.role.refusal:
+            self._refused = None
+            return answer
+        if answer is not None and self._refused is None:
+            self._refused = time.monotonic(), answer.role.refusal
+        if self._refused is not None:
+            refused_at, reason = self._refused
+            # A rank that has had a role ends at once, before its processes find the other launch's server.
+            if self.answer is not None or time.monotonic() > refused_at + _REFUSED_TIMEOUT_S:
+                raise RunInUse(
+                    f"the run in {self._folder} belongs to another launch: {reason}. Wait for that launch to end, or "
+                    "give this one its own --run"
+                )
+        return None
+
     def check(self) -> None:
         """Start, stop and restart processes, as the last answer demands.
 
         Raises:
             JobFailed: if a server does not start, or a process has died too often.
+            RunInUse: if the leader belongs to another launch.
         """
         if self._error is not None:
             raise self._error
@@ -203,7 +241,7 @@ class Rank:
         # ranks.
         wanted = role.followers if self.silent_s < RANK_TIMEOUT_S else {}
         if role.attempt != self._member.attempt or wanted.keys() != self._member.followers.keys():
-            self._followers.stop()
+            self._followers.stop(waits_for_save=False)
             addresses = {number: self._start_follower(number, state, answer) for number, state in wanted.items()}
             self._member = self._member.model_copy(update={"attempt": role.attempt, "followers": addresses})
         self._followers.check()

@@ -113,7 +113,8 @@ class Reporter:
                     role = Role.model_validate_json(call.result())
                     host, port = split_address(address)
                     answer = Answer(role, host, host_towards(host, port), self._key)
-                    self._connection = address, channels.pop(address)
+                    if not role.refusal:
+                        self._connection = address, channels.pop(address)
                     return answer
             return None
         finally:

@@ -21,6 +21,10 @@ class Member(BaseModel, frozen=True):
 
     rank: int
     machine: str
+    #: See `Group.launch_id`.
+    launch_id: str = ""
+    #: A random id, which distinguishes two processes that claim the same rank.
+    process: str = ""
     #: Equal for ranks of a machine that can use each other's cores and GPUs.
     container: str = ""
     cores: tuple[int, ...] = ()
@@ -65,6 +69,10 @@ class Role(BaseModel, frozen=True):
     #: The addresses of all followers.
     peers: tuple[str, ...] = ()
     worker: WorkerPlan | None = None
+    #: Whether the leader is saving the run before it exits.
+    is_stopping: bool = False
+    #: Why the rank may not take part; empty if it may.
+    refusal: str = ""
     is_over: bool = False
     #: Why the run is over, if it has failed.
     failure: str = ""

@@ -14,6 +14,9 @@ from paramserver.launch.ranks.roles import Exit, Member, Role, WorkerPlan, plan_
 #: A rank that has not reported for this long counts as lost.
 RANK_TIMEOUT_S = 15.0
 
+#: Another process can take over a rank that has not reported for this long.
+_TAKEOVER_AFTER_S = 2.0
+
 
 class ServerLost(Exception):
     """A rank that ran a follower was lost, so the servers have to restart."""
@@ -23,9 +26,11 @@ class Roster:
     """Answers the reports of ranks. Any thread may call `report`; one thread calls everything else.
 
     An attempt to run the servers goes through `begin`, `start_followers` and `open`, and then calls `check` often.
+    Only ranks with this `launch_id` are accepted.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, launch_id: str = "") -> None:
+        self._launch_id = launch_id
         #: Guards all fields. Nothing blocks while holding it.
         self._lock = threading.Lock()
         #: The last report of each rank that is alive, and its time.
@@ -42,8 +47,13 @@ class Roster:
 
     def report(self, member: Member) -> Role:
         """Note that a rank is alive, and return its role."""
+        if member.launch_id != self._launch_id:
+            theirs, ours = (each or "no launcher's id" for each in (self._launch_id, member.launch_id))
+            return Role(attempt="", refusal=f"its rank 0 has {theirs}, but this rank has {ours}")
         with self._lock:
-            before, _ = self._reports.get(member.rank, (None, 0.0))
+            before, reported_at = self._reports.get(member.rank, (None, 0.0))
+            if before and before.process != member.process and time.monotonic() < reported_at + _TAKEOVER_AFTER_S:
+                return Role(attempt="", refusal=f"it already has a rank {member.rank}")
             self._reports[member.rank] = member, time.monotonic()
             if member != before:
                 self._workers = None
@@ -74,7 +84,7 @@ class Roster:
     def begin(self, check: Callable[[], None], timeout_s: float = math.inf) -> None:
         """Begin an attempt, and wait until the ranks have stopped their followers or program. `check` may raise."""
         with self._lock:
-            self._common_role = Role(attempt=os.urandom(8).hex())
+            self._common_role = Role(attempt=os.urandom(8).hex(), is_stopping=self._common_role.is_stopping)
             self._followers = {}
         attempt = self._common_role.attempt
         wait_until(lambda: all(each.attempt == attempt for each in self.members().values()), check, timeout_s)
@@ -124,6 +134,11 @@ class Roster:
             if rank not in members:
                 raise ServerLost(f"rank {rank}, which ran one of the servers, no longer reports")
         return [members[rank].followers.get(partition, "") for partition, (rank, _) in self._followers.items()]
+
+    def announce_stop(self) -> None:
+        """Ask ranks that are interrupted to stay until the leader has saved the run and exits."""
+        with self._lock:
+            self._update(is_stopping=True)
 
     def end(self, failure: str = "") -> None:
         """Answer all further reports by saying that the run is over."""

@@ -6,6 +6,7 @@ share `sys.path`, so `_ClashGuard` handles the names that several folders have.
 
 from __future__ import annotations
 
+import csv
 import hashlib
 import importlib.util
 import logging
@@ -13,6 +14,8 @@ import os
 import sys
 import sysconfig
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import lru_cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from itertools import takewhile
 from pathlib import Path
@@ -179,6 +182,25 @@ def _spec_of(name: str, file: Path) -> ModuleSpec | None:
 
 def is_installed(path: Path) -> bool:
     """Return whether a file belongs to Python or an installed package."""
-    parts = casefolded_parts(path.resolve())
+    path = path.resolve()
+    parts = casefolded_parts(path)
     # Also match by folder name, since packages can be outside the environment (`venv --system-site-packages`).
-    return not PACKAGE_FOLDERS.isdisjoint(parts) or any(parts[: len(folder)] == folder for folder in _INSTALLED_FOLDERS)
+    if not PACKAGE_FOLDERS.isdisjoint(parts) or any(parts[: len(folder)] == folder for folder in _INSTALLED_FOLDERS):
+        return True
+    return any(path.parts[len(folder.parts) :] in _installed_in(folder) for folder in path.parents)
+
+
+@lru_cache(maxsize=1024)
+def _installed_in(folder: Path) -> frozenset[tuple[str, ...]]:
+    """Return the relative paths, in parts, of the files and folders that `pip install --target` has put in a folder.
+
+    Only the installer's lists count, because the folder may have the user's own code too.
+    """
+    paths: set[tuple[str, ...]] = set()
+    with suppress(OSError):
+        for record in filter(Path.is_file, folder.glob("*.dist-info/RECORD")):
+            with suppress(OSError, ValueError, csv.Error), record.open(encoding="utf-8", newline="") as lines:
+                for row in filter(None, csv.reader(lines)):
+                    parts = tuple(row[0].split("/"))
+                    paths.update(parts[: length + 1] for length in range(len(parts)))
+    return frozenset(paths)

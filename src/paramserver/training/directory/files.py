@@ -13,10 +13,14 @@ from typing import Any
 
 from paramserver.system.owners import is_own_folder
 from paramserver.wire.errors import RequestError
+from paramserver.wire.job.names import array_task_suffix
 from paramserver.wire.job.schema import Job
 
 #: The summary of the run, written when an attempt ends.
 RESULT_FILE = "result.json"
+
+#: θ without its embedding tables, for `np.load`.
+DENSE_THETA_FILE = "theta.npz"
 
 #: Folder for data of the user's program.
 DATA_FOLDER = "data"
@@ -24,7 +28,7 @@ DATA_FOLDER = "data"
 #: The state directory of the run's own server, or the copy of a running server's snapshot.
 STATE_FOLDER = "state"
 
-#: Has a state directory for each of the last versions of a launched program.
+#: Has the last versions of a launched program; see `program_versions`.
 PROGRAMS_FOLDER = "programs"
 
 HISTORY_FILE = "history.jsonl"
@@ -80,21 +84,21 @@ def remove_empty(folders: Sequence[Path]) -> None:
 
 def runs_of(job: Job) -> list[Path]:
     """Return this user's directories that `new_run` created for the job's model, newest first."""
-    name = re.compile(rf"\d{{8}}-\d{{6}}-{re.escape(_model_name(job))}(-\d+)?")
+    name = re.compile(rf"\d{{8}}-\d{{6}}-{re.escape(_run_name(job))}(-\d+)?")
     with suppress(OSError):
         runs = [path for path in RUNS_FOLDER.iterdir() if name.fullmatch(path.name) and is_own_folder(path.lstat())]
         return sorted(runs, reverse=True)
     return []
 
 
-def _model_name(job: Job) -> str:
-    return re.sub(r"[^A-Za-z0-9_.-]+", "-", job.task.name)
+def _run_name(job: Job) -> str:
+    return re.sub(r"[^A-Za-z0-9_.-]+", "-", job.task.name) + array_task_suffix()
 
 
 @contextmanager
 def new_run(job: Job) -> Iterator[Path]:
     """Create a directory `runs/<timestamp>-<model>` that no other run uses. At the end, remove it if it is empty."""
-    name = f"{time.strftime('%Y%m%d-%H%M%S')}-{_model_name(job)}"
+    name = f"{time.strftime('%Y%m%d-%H%M%S')}-{_run_name(job)}"
     for suffix in ("", *(f"-{n}" for n in range(2, 1000))):
         path = RUNS_FOLDER / f"{name}{suffix}"
         created_folders = missing_folders(path)

@@ -28,6 +28,7 @@ from paramserver.tabular.saved_model import DATA_FILE, JOB_FILE, SCALING_FILE, T
 from paramserver.tabular.training_data import TrainingData
 from paramserver.training.directory.files import (
     DATA_FOLDER,
+    DENSE_THETA_FILE,
     HISTORY_FILE,
     LOCK_FILE,
     LOGS_FOLDER,
@@ -61,14 +62,14 @@ LOCK_TIMEOUT_S = 8.0
 #: The files that a run writes. Everything else in its directory belongs to the user.
 _RUN_FILES = frozenset(
     (
-        *(JOB_FILE, CODE_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, "theta.npz"),
+        *(JOB_FILE, CODE_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, DENSE_THETA_FILE),
         *(ORIGIN_FILE, HISTORY_FILE, TRACE_FILE, RESULT_FILE),
     )
 )
 #: The format file is not discarded with a run, because other ranks may be checking the directory meanwhile.
 _OWN_FILES = _RUN_FILES | {FORMAT_FILE}
 _CODE_FILES = re.compile(rf"[a-z_]+-[0-9a-f]{{32}}{re.escape(SUFFIX)}")
-_LOG_FILES = re.compile(r"(server|worker|supervisor|host)(-\d+)?\.(log|address|address\.key)|failure\.txt")
+_LOG_FILES = re.compile(r"(server|worker|supervisor|host)(-\d+)?\.(log|address|address\.key)|(failure|launch)\.txt")
 #: A file that a killed process was writing; see `new_files.atomically`.
 _PARTIAL_FILES = re.compile(rf"\.({'|'.join(map(re.escape, _OWN_FILES))})\.[0-9a-f]{{16}}")
 
@@ -120,6 +121,9 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         #: The job of this attempt; see `same_job`.
         self.identity = (self.origin or RunOrigin()).identity
         self._was_discarded = False
+        is_from_failure = result_entry(self.path, "status") == "failed" and result_entry(self.path, "theta_sha256")
+        #: Whether an earlier attempt has left parameters, other than those with which it failed.
+        self.has_result = (self.path / THETA_FILE).exists() and not is_from_failure
 
     def __exit__(self, *_: object) -> None:
         """Release the directory. If no run was left in it, remove what was created for it."""
@@ -179,7 +183,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
     def has_work(self) -> bool:
         """Whether replacing the run could lose training progress, here or on a running server."""
         status = result_entry(self.path, "status")
-        return self.has_trained or status == "done" or (self.is_on_server and status != "failed")
+        return self.has_trained or self.has_result or status == "done" or (self.is_on_server and status != "failed")
 
     def start_over(self) -> None:
         """Replace the run with a new one."""
@@ -251,19 +255,12 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
             if arrays := {name: values for name, values in scaling.items() if values is not None}:
                 write_theta(self.path / SCALING_FILE, arrays)
 
-    def write_parameters(self, theta: Mapping[str, NDArray[Any]], tables: Collection[str], is_stored: bool) -> None:
-        """Write the parameters, if there are any; see `finish`."""
-        with wrap_disk_errors(self.path):
-            if theta:
-                write_theta(self.path / "theta.npz", without_tables(theta, tables))
-            if theta and not is_stored:
-                write_theta(self.path / THETA_FILE, theta)
-
-    def delete_parameters(self) -> None:
-        """Delete the files of `write_parameters`."""
-        with wrap_disk_errors(self.path):
-            for name in ("theta.npz", THETA_FILE):
-                (self.path / name).unlink(missing_ok=True)
+    def report_earlier_result(self) -> dict[str, bool]:
+        """Say so if an attempt without a result leaves an earlier one in place. Return entries for `result.json`."""
+        if not self.has_result:
+            return {}
+        log.warning("%s and %s still hold the result of an earlier run", self.path / DENSE_THETA_FILE, THETA_FILE)
+        return {"theta_is_from_earlier_run": True}
 
     def finish(
         self,
@@ -283,8 +280,11 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         Raises:
             RequestError: if the disk is full.
         """
-        self.write_parameters(theta, tables, is_stored)
         with wrap_disk_errors(self.path):
+            if theta:
+                write_theta(self.path / DENSE_THETA_FILE, without_tables(theta, tables))
+            if theta and not is_stored:
+                write_theta(self.path / THETA_FILE, theta)
             self.history.append([])
             if self.history.unwritten:
                 raise RequestError(f"{self.path / HISTORY_FILE}: the last part of the history could not be written")

@@ -7,6 +7,7 @@ sync, a job is reproducible bit for bit.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -29,7 +30,7 @@ from paramserver.server.rpc.status import describe_job
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.snapshots.table_files import whole_theta
 from paramserver.system.file_writer import cache_folder
-from paramserver.system.signals import SignalGuard
+from paramserver.system.signals import SignalGuard, until_second_ctrl_c
 from paramserver.system.sockets import new_event_loop
 from paramserver.training.in_process.direct_steps import DirectSteps
 from paramserver.training.in_process.speed import seconds_saved
@@ -39,6 +40,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, StateError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
+from paramserver.wire.logs import warn_if_slow
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import (
@@ -53,6 +55,8 @@ from paramserver.worker.blas_threads import single_threaded_blas
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.runner import Compute, Runner
 from paramserver.worker.session import WorkerSession
+
+log = logging.getLogger(__name__)
 
 #: Time between the updates of a job in this process.
 UPDATE_INTERVAL_S = 0.1
@@ -240,7 +244,8 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
             with closing(self._state):
                 # Save only if training has stopped. In a notebook, the training thread may still be running.
                 if not self._loop.is_running():
-                    self._state.save(self._training.controller)
+                    with until_second_ctrl_c(), warn_if_slow(log, "saving the run; a second Ctrl-C cancels this"):
+                        self._state.save(self._training.controller)
         # After Ctrl-C in the user's code, several tasks end with KeyboardInterrupt, and the loop may stop once more.
         self._loop.set_exception_handler(lambda _loop, _context: None)
         while pending := asyncio.all_tasks(self._loop):

@@ -11,6 +11,7 @@ from paramserver.server.jobs.durability.checkpointer import describe_snapshot_er
 from paramserver.server.jobs.durability.recovery import replay_log
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_reader import remove_segments, segments
+from paramserver.snapshots.files import stored_jobs
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import Loader
@@ -70,7 +71,10 @@ class InProcessState:
             self._error = ""
         except (StateError, MemoryError) as error:
             if (reason := describe_snapshot_error(error)) != self._error:
-                log.warning("%s; an interruption would lose the steps since the last snapshot", reason)
+                saved = max((steps for _, steps in stored_jobs(self._directory.path)), default=0)
+                log.warning(
+                    "%s; an interruption would lose the steps since the last snapshot, of step %d", reason, saved
+                )
             self._error = reason
         self._due_at = time.monotonic() + controller.job.server.snapshot_interval_s(time.monotonic() - began)
 

@@ -250,7 +250,8 @@ class TrainingAttempt:
         self._tables = list(status.table_rows)
         if status.state == "failed":
             self._has_failed = True
-            if self.begun:
+            # The parameters of a failed job help to find the cause, but must not replace a result.
+            if self.begun and not (self._directory and self._directory.has_result):
                 with suppress(ParamserverError):
                     self._pull(client)
             raise failure(status.failure, status.reason)
@@ -354,7 +355,10 @@ class TrainingAttempt:
             theta = result.theta
             # A PyTorch module may have added or converted tensors.
             is_stored = theta.keys() == self._stored.keys() and all(theta[name] is self._stored[name] for name in theta)
-            self._directory.finish(theta, result.summary(), result.timeline, result.deaths, self._tables, is_stored)
+            summary = result.summary()
+            if result.status == "failed" and not theta:
+                summary |= self._directory.report_earlier_result()
+            self._directory.finish(theta, summary, result.timeline, result.deaths, self._tables, is_stored)
 
     def _note_changes(self, view: View) -> None:
         """Record and log the settings that `set` has changed, because the user's own job does not show them."""

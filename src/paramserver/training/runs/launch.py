@@ -49,6 +49,8 @@ STALE_OUTCOME_GRACE_S = 20.0
 #: Files in the run directory: the server's address, the key, the addresses of the rendezvous, and rank 0's error.
 ADDRESS_FILE, KEY_FILE = f"{LOGS_FOLDER}/server.address", f"{LOGS_FOLDER}/server.address.key"
 _RENDEZVOUS_FILE, _FAILURE_FILE = f"{LOGS_FOLDER}/rendezvous.address", f"{LOGS_FOLDER}/failure.txt"
+#: Has the `Group.launch_id` of the last leader. Only ranks with this id trust the result and the failure file.
+_LAUNCH_FILE = f"{LOGS_FOLDER}/launch.txt"
 
 #: Pause between two checks of the run directory. Hundreds of ranks may check it on the same disk.
 _POLL_INTERVAL_S = 1.0
@@ -86,9 +88,10 @@ class Launch(NamedTuple):
 
     def member(self) -> Member:
         """Describe this process as a rank."""
+        group = self.group or Group()
         with wrap_disk_errors(self.run):
             folder = self.run if self.server_per_machine else None
-            return describe(self.group.rank if self.group else 0, self.processes, folder)
+            return describe(group.rank, self.processes, folder, group.launch_id)
 
     def new_rank(self, locate: Locate, base: Path, world_size: int) -> Rank:
         """Return the rank that this process runs."""
@@ -121,7 +124,8 @@ def lead_run(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
     is_local = group.is_on_one_machine and not launch.hosts
     listen = launch.listen or join_address("127.0.0.1" if is_local else any_host(), _port(group.server))
     ranks = launch.world_size if launch.group or launch.hosts else 0
-    with Leader(run, launch.key(job), listen, None if job.is_script else base, ranks, launch.restarts) as leader:
+    server_base = None if job.is_script else base
+    with Leader(run, launch.key(job), listen, server_base, ranks, launch.restarts, group.launch_id) as leader:
         try:
             yield leader
         except Exception as error:
@@ -130,6 +134,7 @@ def lead_run(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
                 with suppress(OSError):
                     (run / LOGS_FOLDER).mkdir(mode=0o700, parents=True, exist_ok=True)
                     write_text(run / _FAILURE_FILE, str(error))
+                    write_text(run / _LAUNCH_FILE, group.launch_id)
                 leader.end(str(error) or repr(error))
             raise
         leader.end(waits=launch.group is not None)
@@ -148,6 +153,8 @@ def record_attempt(directory: RunDirectory, job: Job) -> Iterator[dict[str, Any]
         result |= {"status": "failed" if isinstance(error, Exception) else "interrupted", "reason": str(error)}
         raise
     finally:
+        if "theta_sha256" not in result:
+            result |= directory.report_earlier_result()
         # Ignore write errors such as a full disk, because the results themselves are saved already.
         with suppress(RequestError):
             directory.finish({}, result)
@@ -161,6 +168,9 @@ def invite_ranks(leader: Leader, launch: Launch, base: Path, has_rank: bool = Tr
         leader.stack.callback(_delete, run / name)
     _delete(run / _FAILURE_FILE)
     write_run_key(leader, run)
+    if launch.group:
+        with wrap_disk_errors(run):
+            write_text(run / _LAUNCH_FILE, group.launch_id)
     if launch.hosts:
         start_hosts(leader, launch.hosts, run / LOGS_FOLDER, base, launch.processes, launch.restarts, launch.program)
     elif has_rank:
@@ -206,6 +216,10 @@ def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) ->
 
     def has_ended() -> bool:
         """Return whether the run directory says that the run is over. Rank 0 may end before this rank reports."""
+        outcome = {name: read_text(run / name) for name in old}
+        if read_text(run / _LAUNCH_FILE) != group.launch_id:
+            old.update(outcome)
+            return False
         is_late = time.monotonic() > started + STALE_OUTCOME_GRACE_S
         if (failure := read_text(run / _FAILURE_FILE)) and (is_late or failure != old[_FAILURE_FILE]):
             raise JobFailed(f"rank 0 has failed: {failure}")

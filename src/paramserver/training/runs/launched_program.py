@@ -5,10 +5,9 @@ The program creates its job itself. Each version of the program has its own stat
 
 from __future__ import annotations
 
+import json
 import logging
-import os
-import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -20,22 +19,25 @@ from paramserver.launch.ranks.leader import Leader
 from paramserver.launch.ranks.program import Program
 from paramserver.launch.ranks.roles import Exit
 from paramserver.server.engine.placement.ranks import is_blocked
+from paramserver.snapshots.files import stored_jobs
 from paramserver.system.new_files import make_private
 from paramserver.tabular.saved_model import JOB_FILE, THETA_FILE
 from paramserver.training.client import RunClient
-from paramserver.training.directory.files import PROGRAMS_FOLDER, job_text, read_text, wrap_disk_errors
+from paramserver.training.directory.files import job_text, read_text, wrap_disk_errors
+from paramserver.training.directory.modified_files import modified_since
+from paramserver.training.directory.program_versions import ProgramVersion, delete_old_versions, versions_in
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import RunIdentity
 from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run, record_attempt
+from paramserver.training.runs.program_result import UNFINISHED, export_from_server, export_from_snapshot
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError, ScriptFailed
+from paramserver.wire.job.file_names import list_names
 from paramserver.wire.job.identity import differences
 from paramserver.wire.job.schema import Job
-from paramserver.wire.tensors.layout import theta_sha256
+from paramserver.wire.logs import warn_if_slow
+from paramserver.wire.security.printable import printable
 
 log = logging.getLogger(__name__)
-
-#: A run directory keeps the states of this many versions of a program, so that an edit can be undone.
-KEPT_VERSIONS = 5
 
 #: Interval between checks for processes that have exited.
 _POLL_INTERVAL_S = 0.2
@@ -43,7 +45,8 @@ _POLL_INTERVAL_S = 0.2
 #: After a failure or an interruption, the ranks have this long to end their processes before the server stops.
 _STOP_TIMEOUT_S = 1.0
 
-_UNFINISHED = "all processes have exited, but the job has not ended"
+#: The warning about modified files names at most this many.
+_MAX_NAMED_FILES = 5
 
 
 def launch_program(launch: Launch, command: Job, on_start: Callable[[], None]) -> None:
@@ -70,46 +73,78 @@ def launch_program(launch: Launch, command: Job, on_start: Callable[[], None]) -
         before = {name: values[0] for name, values in directory.identity.objects.items() if values}
         directory.identity = RunIdentity({}, {name: [value] for name, value in program.identity.items()}, {})
         result = stack.enter_context(record_attempt(directory, command))
-        leader.state = _prepare_state(directory, program, before)
+        version = ProgramVersion(launch.run, program.id)
+        if version.can_continue:
+            _warn_of_modified_files(version, command)
+        elif before and before != program.identity:
+            _announce_new_run(launch.run, differences(before, program.identity))
+        with wrap_disk_errors(launch.run):
+            make_private(version.state)
+        leader.state = version.state.relative_to(launch.run)
         leader.needs_all_ranks = True
         invite_ranks(leader, launch, command.folder)
         leader.start()
         on_start()
         client = stack.enter_context(RunClient(leader.address, START_TIMEOUT_S, leader.check))
         _continue_earlier_job(client, directory)
+        # Delete only at the end: a rank that is restarted may load an old result again.
+        stack.callback(delete_old_versions, version)
+        stack.callback(version.note_running)
         leader.open_for_program()
         try:
-            _wait_for_exits(leader, client, program)
+            _wait_for_exits(leader, client, program, version)
+            result |= export_from_server(client, version)
         except BaseException as error:
+            is_interrupted = isinstance(error, KeyboardInterrupt)
+            leader.roster.announce_stop()
             # Do not wait under another launcher: `mpirun` kills its tasks a second after it has interrupted them.
             leader.roster.begin(leader.check_ranks, 0 if launch.group else _STOP_TIMEOUT_S)
-            if isinstance(error, KeyboardInterrupt):
-                # A program without `steps` can end only in this way, so its user needs θ now.
-                with suppress(ParamserverError):
-                    client.check_answering()
-                    result |= _save_parameters(client, directory)
+            result |= _save_and_export(leader, client, version, is_interrupted)
+            if is_interrupted and version.can_continue:
                 error.add_note("the same command continues from the saved state")
             raise
-        result |= _save_parameters(client, directory)
-        if result["reason"] == _UNFINISHED:
-            log.warning("%s; the same command continues it", _UNFINISHED)
+        if result["reason"] == UNFINISHED:
+            log.warning("%s; the same command continues it", UNFINISHED)
 
 
-def _prepare_state(directory: RunDirectory, program: Program, before: Mapping[str, str]) -> Path:
-    """Return the program's state directory, relative to the run directory. `before` is the last attempt's identity."""
-    state = directory.path / PROGRAMS_FOLDER / program.id
-    if before != program.identity:
-        # Delete the earlier version's θ, which would look like this version's result after a failure. Keep its state.
-        directory.delete_parameters()
-        if before and not state.exists():
-            changes = "; ".join(differences(before, program.identity)) or "the program imports other files"
-            log.warning("a new run begins, because %s. To get the earlier run back, undo the change", changes)
-    with wrap_disk_errors(directory.path):
-        make_private(state)
-        os.utime(state)
-        for old in sorted(state.parent.iterdir(), key=os.path.getmtime)[:-KEPT_VERSIONS]:
-            shutil.rmtree(old, ignore_errors=True)
-    return state.relative_to(directory.path)
+def _warn_of_modified_files(version: ProgramVersion, command: Job) -> None:
+    # The code is known to be the same, even if an edit was undone.
+    code = {command.task.use, *command.versions}
+    if names := [name for name in modified_since(command.folder, version.last_run_at) if name not in code]:
+        log.warning(
+            "modified since this program last ran: %s. The run keeps its saved θ; to train from the beginning, add "
+            "--name NEW",
+            printable(list_names(names, _MAX_NAMED_FILES)),
+        )
+
+
+def _announce_new_run(run: Path, changes: Sequence[str]) -> None:
+    advice = "To get the earlier run back, undo the change"
+    if earlier := [version for version in versions_in(run) if version.status not in ("", "failed")]:
+        file = earlier[0].theta_file
+        path = json.dumps(file.as_posix(), ensure_ascii=False)
+        init = f"safetensors.numpy.load_file({path})" if file.name == THETA_FILE else f"dict(np.load({path}))"
+        advice += f". To start from the last result, pass init={init} to ps.connect"
+    log.warning("a new run begins, because %s. %s", "; ".join(changes) or "the program imports other files", advice)
+
+
+def _save_and_export(
+    leader: Leader, client: RunClient, version: ProgramVersion, is_interrupted: bool
+) -> dict[str, Any]:
+    """Stop the server after an interruption or a failure, export θ, and return the entries of the result."""
+    if is_interrupted and not stored_jobs(version.state):
+        # With `durability="none"`, only the server has θ.
+        with suppress(ParamserverError):
+            client.check_answering()
+            return export_from_server(client, version, is_interrupted)
+    # Save first, because a scheduler may leave no time for both.
+    leader.stop_server()
+    try:
+        with warn_if_slow(log, "exporting θ from the last snapshot; it is safe to interrupt this"):
+            return export_from_snapshot(version, is_interrupted)
+    except ParamserverError as error:
+        log.warning("θ was not exported: %s", error)
+        return {}
 
 
 def _continue_earlier_job(client: RunClient, directory: RunDirectory) -> None:
@@ -126,9 +161,10 @@ def _continue_earlier_job(client: RunClient, directory: RunDirectory) -> None:
         )
 
 
-def _wait_for_exits(leader: Leader, client: RunClient, program: Program) -> None:
+def _wait_for_exits(leader: Leader, client: RunClient, program: Program, version: ProgramVersion) -> None:
     exits: dict[int, Exit] = {}
     while len(exits) < program.workers:
+        version.note_running()
         wait_until(lambda: False, leader.check, _POLL_INTERVAL_S)
         for rank, member in leader.roster.members().items():
             if member.program != program.id:
@@ -155,25 +191,3 @@ def _check_can_finish(client: RunClient, ended_ranks: list[int]) -> None:
             f"rank {ended_ranks[0]} has exited before the end of the job, which cannot finish without it. Every rank "
             "must run the loop `for step in server.steps()`, and leave it only with `break` or server.stop()"
         )
-
-
-def _save_parameters(client: RunClient, directory: RunDirectory) -> dict[str, Any]:
-    """Write θ to the run directory, say where it is, and return the entries of the result."""
-    status = client.status()
-    if not status.job_id:
-        raise RequestError(
-            "the program has ended without calling ps.connect. For a PyTorch script, leave out --program"
-        )
-    if status.state == "failed":
-        raise JobFailed(status.reason)
-    file = directory.path / THETA_FILE
-    theta, version = client.pull(status.job_id, file=file)
-    directory.write_parameters(theta, list(status.table_rows), is_stored=True)
-    log.warning("θ of version %d is in %s", version, file if status.table_rows else file.with_suffix(".npz"))
-    has_ended = status.state in FINAL_STATES
-    return {
-        "status": status.state if has_ended else "stopped",
-        "reason": status.reason if has_ended else _UNFINISHED,
-        "version": version,
-        "theta_sha256": theta_sha256(theta),
-    }

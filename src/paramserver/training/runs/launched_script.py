@@ -71,7 +71,9 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
             leader.checks.append(stack.enter_context(_local_worker(launch, job, leader.address, leader.address)).check)
         try:
             with reading_on_stderr():
-                run_script(client, job_to_send, launch.run, has_own_worker=True)
+                run_script(
+                    client, job_to_send, launch.run, has_own_worker=True, on_interrupt=leader.roster.announce_stop
+                )
         except JobFailed:
             leader.wait_for_added_machines()
             raise
@@ -117,7 +119,7 @@ def _local_worker(launch: Launch, job: Job, server: str, address: str) -> Worker
 
 def _restore(directory: RunDirectory, job: Job, leader: Leader) -> None:
     log.warning("files in %s are gone; the processes will save their state again", directory.path)
-    leader.stop_server()
+    leader.stop_server(waits_for_save=False)
     if not (directory.state / "server.json").exists():
         shutil.rmtree(directory.state, ignore_errors=True)
     directory.restore(job)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Container
 
@@ -30,6 +31,12 @@ def default_name(job: Job) -> str:
     """Return the name of a job's model, or of its script."""
     name = "".join(filter(str.isprintable, job.task.use.rpartition(":")[2]))
     return name[:MAX_JOB_NAME_CHARS].strip(" -") or "job"
+
+
+def array_task_suffix() -> str:
+    """Return `-task-N` in a task of a Slurm array, so that each has its own default run directory; otherwise empty."""
+    task = os.environ.get("SLURM_ARRAY_TASK_ID", "")
+    return f"-task-{task}" if task.isdecimal() else ""
 
 
 def unique_name(name: str, used_names: Container[str]) -> str:

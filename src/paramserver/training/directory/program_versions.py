@@ -1,0 +1,151 @@
+"""The versions of a launched program in its run directory, each with its state and its result.
+
+runs/fit/
+    theta.npz, theta.safetensors    a copy of the latest result
+    programs/
+        latest                      the id of the version that has this result
+        3fa9c2d1e0b7/               the state directory of one version
+            last-run                was last modified while this version ran
+            result/                 theta.npz, theta.safetensors and result.json
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+import shutil
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from paramserver.server.storage.wal_reader import reach, segments
+from paramserver.snapshots.files import snapshot_files, tag_of
+from paramserver.snapshots.snapshot import read_metadata
+from paramserver.system.disk import sync_folder
+from paramserver.system.new_files import copy_file, write_text
+from paramserver.tabular.saved_model import THETA_FILE, write_theta
+from paramserver.training.directory.files import (
+    DENSE_THETA_FILE,
+    PROGRAMS_FOLDER,
+    RESULT_FILE,
+    read_text,
+    result_entry,
+    wrap_disk_errors,
+)
+from paramserver.wire.errors import StateError
+from paramserver.wire.limits import KEPT_VERSIONS
+from paramserver.wire.tensors.embeddings import without_tables
+from paramserver.wire.tensors.layout import Array
+
+log = logging.getLogger(__name__)
+
+_LATEST_FILE = f"{PROGRAMS_FOLDER}/latest"
+_LAST_RUN_FILE = "last-run"
+_VERSION_ID = re.compile(r"[0-9a-f]{12}")
+
+
+class ProgramVersion(NamedTuple):
+    """One version of the program in a run directory; for `id` see `Program.id`."""
+
+    run: Path
+    id: str
+
+    @property
+    def state(self) -> Path:
+        """The state directory of its server."""
+        return self.run / PROGRAMS_FOLDER / self.id
+
+    @property
+    def result(self) -> Path:
+        """The folder of its result, which no other version overwrites."""
+        return self.state / "result"
+
+    @property
+    def status(self) -> str:
+        """The status of its result; empty if it has none."""
+        return result_entry(self.result, "status") or ""
+
+    @property
+    def theta_file(self) -> Path:
+        """The most convenient file of its result that has all of θ."""
+        return self.result / (THETA_FILE if result_entry(self.result, "tables") else DENSE_THETA_FILE)
+
+    @property
+    def last_run_at(self) -> float:
+        """When it last ran, in seconds since 1970 by the clock of the disk; 0 if it never has."""
+        with suppress(OSError):
+            return (self.state / _LAST_RUN_FILE).stat().st_mtime
+        return 0.0
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether its result or its state has an update."""
+        return bool(result_entry(self.result, "version")) or self.can_continue
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether its state has an update. Files that cannot be read might have one, so they count too."""
+        try:
+            for file in snapshot_files(self.state) if self.state.exists() else ():
+                engine = read_metadata(file)["engine"]
+                if (engine and engine["version"]) or reach(0, segments(self.state, tag_of(file))):
+                    return True
+        except (OSError, StateError):
+            return True
+        return False
+
+    def note_running(self) -> None:
+        """Set `last_run_at` to now. Its server must have started, because it refuses a new directory with a file."""
+        with suppress(OSError):
+            (self.state / _LAST_RUN_FILE).touch()
+
+    def prepare_result(self) -> Path:
+        """Create the folder of the result, and return the path to which all of θ has to be written."""
+        with wrap_disk_errors(self.run):
+            self.result.mkdir(mode=0o700, exist_ok=True)
+        return self.result / THETA_FILE
+
+    def finish_result(self, theta: Mapping[str, Array], tables: Collection[str], entries: Mapping[str, Any]) -> None:
+        """Write the other files of the result, once the file of `prepare_result` has this θ."""
+        write_theta(self.result / DENSE_THETA_FILE, without_tables(theta, tables))
+        with wrap_disk_errors(self.run):
+            write_text(self.result / RESULT_FILE, json.dumps({**entries, "tables": [*tables]}, indent=2) + "\n")
+            sync_folder(self.result)
+
+    def make_latest(self) -> None:
+        """Replace the θ at the top of the run directory with this version's result."""
+        with wrap_disk_errors(self.run):
+            for name in (THETA_FILE, DENSE_THETA_FILE):
+                copy_file(self.result / name, self.run / name)
+            write_text(self.run / _LATEST_FILE, self.id)
+
+
+def versions_in(run: Path) -> list[ProgramVersion]:
+    """Return the versions in a run directory, the one that ran last first."""
+    names = (folder.name for folder in (run / PROGRAMS_FOLDER).glob("*"))
+    versions = (ProgramVersion(run, name) for name in names if _VERSION_ID.fullmatch(name))
+    return sorted(versions, key=lambda version: version.last_run_at, reverse=True)
+
+
+def delete_old_versions(current: ProgramVersion) -> None:
+    """Delete the versions that have never trained, and all but the last `KEPT_VERSIONS` of the others.
+
+    The current version always stays, and so do those with the latest result and with the latest complete one.
+    """
+    versions = versions_in(current.run)
+    trained = [version for version in versions if version.has_trained]
+    done = [version for version in trained if version.status == "done"]
+    latest = ProgramVersion(current.run, read_text(current.run / _LATEST_FILE))
+    kept = {current, latest, *done[:1], *trained[:KEPT_VERSIONS]}
+    for version in versions:
+        if version in kept:
+            continue
+        if version in trained:
+            log.warning(
+                "deleting the old run in %s, because only the last %d versions of a program are kept",
+                version.state,
+                KEPT_VERSIONS,
+            )
+        shutil.rmtree(version.state, ignore_errors=True)

@@ -1,0 +1,93 @@
+"""Writes the θ of a launched program to its run directory, however the program has ended."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from paramserver.client.connection.client import FINAL_STATES
+from paramserver.snapshots.files import newest_snapshots
+from paramserver.snapshots.snapshot import theta_of
+from paramserver.tabular.saved_model import THETA_FILE, write_theta
+from paramserver.training.client import RunClient
+from paramserver.training.directory.files import result_entry, wrap_disk_errors
+from paramserver.training.directory.program_versions import ProgramVersion
+from paramserver.wire.errors import JobFailed, RequestError
+from paramserver.wire.tensors.layout import theta_sha256
+
+log = logging.getLogger(__name__)
+
+UNFINISHED = "all processes have exited, but the job has not ended"
+
+
+def export_from_server(client: RunClient, version: ProgramVersion, is_interrupted: bool = False) -> dict[str, Any]:
+    """Make the server's θ the latest result, and return the entries for `result.json`.
+
+    Raises:
+        RequestError: if the server has no job, or θ cannot be written.
+        JobFailed: if the job has failed.
+    """
+    status = client.status()
+    if not status.job_id:
+        raise RequestError(
+            "the program has ended without calling ps.connect. For a PyTorch script, leave out --program"
+        )
+    if status.state == "failed":
+        raise JobFailed(status.reason)
+    entries: dict[str, Any] = {"status": status.state, "reason": status.reason}
+    if status.state not in FINAL_STATES:
+        entries = {"status": "interrupted"} if is_interrupted else {"status": "stopped", "reason": UNFINISHED}
+        if version.status == "done":
+            return entries
+    if not status.version and (version.run / THETA_FILE).exists():
+        log.warning("the program has made no update")
+        return entries
+    theta, theta_version = client.pull(status.job_id, file=version.prepare_result())
+    entries |= {"version": theta_version, "theta_sha256": theta_sha256(theta)}
+    version.finish_result(theta, status.table_rows, entries)
+    _make_latest(version)
+    return entries
+
+
+def export_from_snapshot(version: ProgramVersion, is_interrupted: bool) -> dict[str, Any]:
+    """Export the last saved θ of an interrupted or failed program, and return the entries for `result.json`.
+
+    After a failure, θ is only kept with its version. After an interruption, it also becomes the latest result, because
+    a program without `steps` ends in that way.
+
+    Raises:
+        RequestError: if θ cannot be written.
+    """
+    snapshots = newest_snapshots(version.state)
+    if not snapshots or not snapshots[0].version:
+        return {}
+    [snapshot] = snapshots
+    assert snapshot.engine is not None
+    assert snapshot.parameters is not None
+    status = "interrupted" if is_interrupted else "failed"
+    if snapshot.engine.phase in FINAL_STATES:
+        # Training has ended, and only the code after the loop has not.
+        status = snapshot.engine.phase
+    if version.status == "done" and status != "done":
+        return {}
+    if status == "failed" and version.status not in ("", "failed"):
+        return {}
+    file = version.prepare_result()
+    tables = snapshot.parameters.tables
+    with wrap_disk_errors(version.run):
+        theta = theta_of(snapshots, best=False, path=file)
+    if not tables:
+        write_theta(file, theta)
+    entries = {"status": status, "version": snapshot.version, "theta_sha256": theta_sha256(theta)}
+    version.finish_result(theta, tables, entries)
+    if not is_interrupted:
+        log.warning("the last saved θ of this run, of version %d, is in %s", snapshot.version, version.theta_file)
+        return {}
+    _make_latest(version)
+    return entries
+
+
+def _make_latest(version: ProgramVersion) -> None:
+    version.make_latest()
+    file = version.run / version.theta_file.name
+    log.warning("θ of version %d is in %s", result_entry(version.result, "version"), file)
