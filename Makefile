@@ -15,14 +15,14 @@ with = $(VENV)/.extras $(addprefix $(VENV)/.with-,$(1) $(WITH))
 # Slow tests are clustered, so the process that finishes first takes over tests from the other.
 PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
 # The markers of tests that have a target of their own.
-SEPARATE := compose or kubernetes or windows or gpu
+SEPARATE := compose or kubernetes or slurm or windows or gpu
 
 # Empty counts as not set. Without bytecode, each of the hundreds of processes that tests start would compile the
 # package again.
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check docs chaos test-rest test-all simulate wheel constraints oldest browser compose kubernetes windows gpu bench kvstore large-data large-model proto formats clean
+.PHONY: help setup demo test check docs chaos test-rest test-all simulate wheel constraints oldest browser compose kubernetes slurm windows gpu bench kvstore large-data large-model proto formats clean
 
 # Targets marked with ### are those that a newcomer needs first.
 help:
@@ -81,7 +81,7 @@ test-rest: $(call with,test lint notebooks pytorch) ## directly after `make test
 	$(PYTEST) -ra --durations=25 -m 'not (long or $(SEPARATE))' --skip-passed
 
 # Many long tests sit idle until a timeout, so a third process keeps the cores busy.
-test-all: $(call with,test lint notebooks browser frameworks) ## all tests that need no Docker, Kubernetes, Wine or GPU, and 1,000 simulated runs (45 minutes)
+test-all: $(call with,test lint notebooks browser frameworks) ## all tests that need no Docker, Kubernetes, Slurm, Wine or GPU, and 1,000 simulated runs (45 minutes)
 	$(PYTEST) -n 3 -ra --durations=50 -m 'not ($(SEPARATE))' --hypothesis-profile=random
 	$(BIN)/python -m tests.simulation --seeds 1000
 	$(BIN)/python -m tests.simulation --focus each --seeds 5
@@ -130,6 +130,11 @@ compose: $(call with,test pytorch) ## interrupt and continue jobs in Docker Comp
 kubernetes: $(call with,test) ## test examples/kubernetes, also with evictions; needs a cluster that can pull IMAGE (ten minutes)
 	$(if $(IMAGE),,$(error name an image of this repository that the cluster can pull: make kubernetes IMAGE=NAME:TAG))
 	IMAGE=$(IMAGE) $(BIN)/python -m pytest -m kubernetes tests/containers
+
+slurm: $(call with,test pytorch) ## run the docs' batch files on a Slurm cluster that it starts on this machine; needs root (15 minutes)
+	@[ "$$(id -u)" = 0 ] && [ -x /usr/sbin/slurmctld ] \
+	    || { echo "make slurm needs root and Slurm; on Debian 12: apt-get install slurmctld slurmd slurm-client munge iproute2 procps" >&2; exit 1; }
+	$(BIN)/python -m pytest -v -m slurm tests/slurm
 
 windows: $(call with,test) .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, see CONTRIBUTING.md (some minutes)
 	$(BIN)/python -m pytest -m windows tests/platforms

@@ -265,3 +265,17 @@ def test_a_worker_without_accept_code_runs_no_script(cluster: Cluster) -> None:
     status, line = team.launch(team.script)
     assert (status, "only a worker that was started with --accept-code runs scripts" in line) == (1, True), line
     assert not [*cluster.folder.rglob("model.pt")]
+
+
+def test_a_failed_version_leaves_the_link_at_the_earlier_files(cluster: Cluster) -> None:
+    pytest.importorskip("torch")
+    team = Team(cluster)
+    team.start_worker()
+    first = folder_in(cluster, team.launch(team.script)[1])
+    joins = "import torch, paramserver.torch\nparamserver.torch.join(torch.nn.Linear(1, 1))\n"
+    write(team.project, {"train.py": joins + "open('model.pt', 'w')\nraise SystemExit(3)"})
+    status, line = team.launch(team.script)
+    assert status == 3
+    assert "the script's files (model.pt)" in line
+    assert line.endswith("runs/train/files still holds the files of an earlier run")
+    assert first.with_name("files").samefile(first)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -225,11 +226,79 @@ def test_an_edited_program_is_a_new_run_and_undoing_the_edit_brings_the_old_one_
     assert "a new run begins, because count.py has changed" in edited.stderr
     assert total(tmp_path) == 10
 
-    assert launch(tmp_path, "raise ValueError", "--program").returncode == 1
-    assert not [*(tmp_path / "runs/count").glob("theta.*")]
+    failed = launch(tmp_path, "raise ValueError", "--program")
+    assert (failed.returncode, total(tmp_path)) == (1, 10)
+    assert "still hold the result of an earlier run" in failed.stderr
 
-    assert "this run has already ended" in launch(tmp_path, COUNTING, "--program").stderr
+    (tmp_path / "data.csv").touch()
+    undone = launch(tmp_path, COUNTING, "--program")
+    assert "this run has already ended" in undone.stderr
+    assert "modified since this program last ran: data.csv. " in undone.stderr
     assert total(tmp_path) == 5
+
+
+WITH_TABLE = COUNTING.replace("steps=5", 'tables={"t": ps.Table(1)}, steps=5').replace(
+    "-UNIT", '-UNIT, "t": ([7], [[-1.0]])'
+)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("code", [COUNTING, WITH_TABLE], ids=["dense", "table"])
+@pytest.mark.parametrize("last_line", ["", "typo"])
+def test_the_advice_for_a_new_run_starts_it_from_the_old_result(tmp_path: Path, code: str, last_line: str) -> None:
+    launch(tmp_path, code + last_line, "--program")
+    [init] = re.findall(r"pass init=(\S+)", launch(tmp_path, code.replace("steps=5", "steps=1"), "--program").stderr)
+    done = launch(tmp_path, "import numpy as np, safetensors.numpy" + code.replace('{"w": 0.0}', init), "--program")
+    assert (done.returncode, total(tmp_path)) == (0, 10), done.stderr
+    if code == WITH_TABLE:
+        assert load_file(tmp_path / "runs/count/theta.safetensors")["t.rows"].tolist() == [[10]]
+
+
+@pytest.mark.long
+def test_only_trained_versions_count_and_failures_never_push_out_the_result(tmp_path: Path) -> None:
+    def versions() -> set[Path]:
+        return {folder for folder in (tmp_path / "runs/count/programs").iterdir() if folder.is_dir()}
+
+    launch(tmp_path, COUNTING + "# older", "--program")
+    [older] = versions()
+    launch(tmp_path, COUNTING, "--program")
+    for number in range(5):
+        assert "deleting" not in launch(tmp_path, COUNTING.replace("-UNIT", f"typo{number}"), "--program").stderr
+    assert older in versions()
+    assert len(versions()) == 3
+
+    messages = [launch(tmp_path, COUNTING + f"        assert step < 2, {n}", "--program").stderr for n in range(5)]
+    announced = [f"deleting the old run in {older.relative_to(tmp_path)}" in each for each in messages]
+    assert announced == [False, False, False, True, False]
+    assert (len(versions()), total(tmp_path)) == (6, 5)
+    assert "this run has already ended" in launch(tmp_path, COUNTING, "--program").stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("durability", ["snapshot", "none"])
+def test_an_interruption_replaces_the_result_only_after_an_update(tmp_path: Path, durability: str) -> None:
+    code = COUNTING.replace("steps=5", f"steps=5, durability={durability!r}").replace("sys", "os, time")
+    launch(tmp_path, code, "--program")
+    for step, expected in ((0, 5), (2, 2)):
+        interrupt = f"if step == {step}: os.kill(os.getppid(), 15); time.sleep(99)\n        server.push"
+        assert launch(tmp_path, code.replace("server.push", interrupt), "--program").returncode == 143
+        assert total(tmp_path) == expected
+
+
+@pytest.mark.long
+def test_a_rank_of_another_job_takes_no_part_and_does_not_claim_the_result(start: Start, tmp_path: Path) -> None:
+    def task(job: int, number: int) -> subprocess.Popen[bytes]:
+        words = "--program", "--processes", "2", "--run", "run", "fit.py", str(tmp_path)
+        return start(*words, SLURM_JOB_ID=str(job), SLURM_PROCID=str(number), SLURM_STEP_NUM_TASKS="2")
+
+    (tmp_path / "hold-0").touch()
+    stranger, first = task(8, 1), task(7, 0)
+    until(lambda: len(held_processes(tmp_path, 0)) >= 2, "the first task")
+    second = task(7, 1)
+    (tmp_path / "hold-0").unlink()
+    assert [each.wait(DEADLINE_S) for each in (first, second, stranger)] == [0, 0, 2]
+    assert "SLURM_JOB_ID=7, but this rank has SLURM_JOB_ID=8" in (tmp_path / "output").read_text(encoding="utf-8")
+    assert saved_bits(tmp_path / "run") == plain_loop(4)
 
 
 @pytest.mark.long

@@ -249,5 +249,5 @@ def test_the_default_time_between_snapshots_grows_with_their_cost() -> None:
     def server(**keys: Any) -> Any:
         return ps.Job.from_dict({"task": {"use": "m"}, "data": {"source": "d"}, "server": keys}).server
 
-    assert [server().snapshot_interval_s(cost_s) for cost_s in (0.0, 1.0, 10.0)] == [30, 30, 200]
+    assert [server().snapshot_interval_s(cost_s) for cost_s in (0.0, 1.0, 10.0, 323.0)] == [30, 30, 200, 600]
     assert server(snapshot_every_s=30).snapshot_interval_s(10.0) == 30

@@ -29,7 +29,31 @@ TORCHRUN = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "node1", "MASTER_PORT
     ],
 )
 def test_the_innermost_launcher_determines_the_rank(environment: dict[str, str], group: Group | None) -> None:
-    assert find_group(environment) == group
+    found = find_group(environment)
+    assert (found and found._replace(launch_id="")) == group
+
+
+MPIRUN = {"OMPI_COMM_WORLD_RANK": "2", "OMPI_COMM_WORLD_SIZE": "3"}
+
+
+@pytest.mark.parametrize(
+    ("environment", "variable", "launches"),
+    [
+        (STEP, "SLURM_PROCID", 1),
+        (STEP, "SLURM_JOB_ID", 2),
+        (STEP, "SLURM_STEP_ID", 2),
+        (STEP, "SLURM_RESTART_COUNT", 2),
+        (STEP | {"PMI_RANK": "4", "PMI_SIZE": "6"}, "SLURM_STEP_ID", 2),
+        (STEP | TORCHRUN, "SLURM_JOB_ID", 2),
+        (STEP | TORCHRUN, "SLURM_STEP_ID", 1),
+        (TORCHRUN, "MASTER_PORT", 2),
+        (MPIRUN, "PMIX_NAMESPACE", 2),
+        (STEP | MPIRUN, "SLURM_STEP_ID", 1),
+    ],
+)
+def test_which_variables_distinguish_launches(environment: dict[str, str], variable: str, launches: int) -> None:
+    groups = [find_group(environment | {variable: value}) for value in "12"]
+    assert len({group.launch_id for group in groups if group}) == launches
 
 
 def test_a_single_rank_is_alone_unless_torchrun_may_add_others() -> None:

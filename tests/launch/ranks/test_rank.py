@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from paramserver.launch.ranks import roster
 from paramserver.launch.ranks.rank import Rank, describe
 from paramserver.launch.ranks.rendezvous import serve
 
@@ -35,3 +36,16 @@ def test_the_port_for_ranks_closes_a_connection_without_a_key() -> None:
         socket.create_connection(("127.0.0.1", port), timeout=30) as idle,
     ):
         assert not idle.recv(1)
+
+
+def test_a_rank_is_replaced_only_by_a_process_of_its_launch_after_it_fell_silent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = Mock(monotonic=lambda: 0.0)
+    monkeypatch.setattr(roster, "time", clock)
+    ranks = roster.Roster("a")
+    first, second, stranger = (describe(1, launch_id=name) for name in "aab")
+    assert [bool(ranks.report(each).refusal) for each in (stranger, first, second, first)] == [True, False, True, False]
+    clock.monotonic = lambda: 3.0
+    assert [bool(ranks.report(each).refusal) for each in (stranger, second, first)] == [True, False, True]
+    assert ranks.members() == {1: second}

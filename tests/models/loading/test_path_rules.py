@@ -154,3 +154,10 @@ def test_spark_marker_files_in_subfolders_are_not_data(tmp_path: Path) -> None:
     for name in ("0.csv", "_SUCCESS"):
         (tmp_path / "day=mon" / name).touch()
     assert [file.relative_path for file in list_data(".", Access(tmp_path))] == ["day=mon/0.csv"]
+
+
+def test_only_what_pip_has_put_in_a_target_folder_counts_as_installed(tmp_path: Path) -> None:
+    (tmp_path / "pretty_name-1.0.dist-info").mkdir()
+    (tmp_path / "pretty_name-1.0.dist-info/RECORD").write_text("lib/a.py,sha256=x,1\nsix.py,,\n../../bin/tool,,\n")
+    names = "lib", "lib/a.py", "six.py", "lib/mine.py", "train.py", "."
+    assert [name for name in names if is_installed(tmp_path / name)] == ["lib", "lib/a.py", "six.py"]

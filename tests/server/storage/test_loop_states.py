@@ -174,3 +174,16 @@ def test_a_state_that_is_damaged_after_it_was_verified_leads_to_the_older_copy(t
     with pytest.raises(NotReady):
         asyncio.run(states.read(newest))
     assert rounds(states, run_of()) == [1]
+
+
+def test_only_jobs_that_have_trained_push_out_another_and_its_owner_is_told(tmp_path: Path) -> None:
+    states = restarted(tmp_path, [(run_of("a"), 9), *((run_of(name), 0) for name in "bcd"), (run_of("e"), 1)], 2)
+    assert [state.run.job_id for state, _ in states.files()] == ["a", "e"]
+    notices: list[str] = []
+
+    async def save() -> None:
+        await states.add(SavedState(run=run_of("f"), round=1, is_last=False, digest=""), [b""], notices.append)
+        await states.close()
+
+    asyncio.run(save())
+    assert notices == ["the saved state of run a was deleted; those of the last 2 runs are kept"]

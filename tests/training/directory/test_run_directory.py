@@ -7,10 +7,12 @@ from typing import Any
 import numpy as np
 import pytest
 
+import paramserver as ps
 from paramserver import Job
 from paramserver.client.connection.updates import Point
+from paramserver.client.script import default_run
 from paramserver.models.loading import session_objects
-from paramserver.training.directory.files import new_run, result_entry
+from paramserver.training.directory.files import new_run, result_entry, runs_of
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.results.result import read_without_model
 from paramserver.wire.errors import RequestError
@@ -199,3 +201,30 @@ def test_the_first_length_of_a_run_cannot_name_code(tmp_path: Path, job: Job) ->
         run.begin(job, tmp_path, 0)
     with pytest.raises(RequestError, match="not a number of epochs or steps"):
         RunDirectory(tmp_path)
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+def test_a_longer_run_that_fails_leaves_the_result(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    def train(steps: int) -> ps.Result:
+        settings: dict[str, Any] = {"optimizer": "sgd", "learning_rate": 5.0, "schedule": "constant", "workers": 0}
+        return ps.train("linear_regression", "builtin:linear", steps=steps, run=tmp_path, **settings)
+
+    first = train(2)
+    before = {file: file.read_bytes() for file in tmp_path.glob("theta.*")}
+    for _ in range(2):
+        with pytest.raises(ps.JobFailed):
+            train(5000)
+        assert {file: file.read_bytes() for file in tmp_path.glob("theta.*")} == before
+    assert "still hold the result of an earlier run" in caplog.text
+    assert (ps.load(tmp_path).theta["w"] == first.theta["w"]).all()
+
+
+def test_each_task_of_an_array_has_its_own_default_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    job = ps.Job.from_dict({"task": {"use": "m"}, "data": {"source": "d"}})
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "0")
+    assert default_run("fit.py", []) == Path("runs/fit-task-0")
+    with new_run(job) as run:
+        assert runs_of(job) == [run]
+        monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "1")
+        assert runs_of(job) == []
