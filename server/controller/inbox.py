@@ -103,7 +103,7 @@ class Inbox(Generic[Event]):
             self._wake_controller()
 
     def pause_during(self, copying: asyncio.Future[T]) -> asyncio.Future[T]:
-        """Deliver nothing until a copy of θ is done, even if the result is cancelled. Call this between events."""
+        """Deliver nothing until θ is copied, even if the returned future is cancelled. Call this between events."""
 
         def end_backlog() -> None:
             self._backlogs -= 1

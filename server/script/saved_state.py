@@ -80,7 +80,9 @@ def choose(run: RunIdentity, saved: Sequence[SavedState]) -> StateChoice:
         return StateChoice([state for state in matching if not matching[0].run.differences(state.run)])
     if named := [state for state in candidates if state.run.job_id == run.continue_from]:
         # The same command may have begun again since, under the same id. The user means the run before that.
-        first = next((state for state in named if run.differences(state.run)), named[0])
+        others = [state for state in named if run.differences(state.run)]
+        # Runs that differ only in their data share an id too, so prefer the one that is most like this run.
+        first = min(others, key=lambda state: len(run.differences(state.run)), default=named[0])
         notice = f"continuing from the state of run {run.continue_from}, with the settings that its objects had"
         return StateChoice([state for state in named if not first.run.differences(state.run)], notice, takes_over=True)
     if not earlier:

@@ -17,7 +17,7 @@ from paramserver.wire.limits import ADMIN_STOP_TIMEOUT_S, FINAL_SAVE_TIMEOUT_S, 
 
 log = logging.getLogger(__name__)
 
-#: The pause between two saves is this many times as long as the last save took, up to `MAX_SAVE_INTERVAL_S`.
+#: A slow save extends the interval to this many times its duration, up to `MAX_SAVE_INTERVAL_S`.
 SAVE_INTERVAL_FACTOR = 30
 
 #: A script that is stopped gets at least this long to reach its next step, where it saves its state.

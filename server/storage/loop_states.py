@@ -201,7 +201,7 @@ class LoopStates:
             del self._states[old_serial]
             self._unwritten.pop(old_serial, None)
         for job_id in sorted(set(trained_before) - set(self._trained_jobs(state.run.key))):
-            notify(f"the saved state of run {job_id} was deleted; those of the last {self._kept_jobs} runs are kept")
+            notify(f"the saved state of run {job_id} was deleted; only {self._kept_jobs} trained runs are kept")
         await in_thread(self._thread, _remove_files, [*map(self._file, obsolete)])
         return error
 

@@ -8,9 +8,12 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from paramserver.launch.local.processes import STOP_GRACE_S
+from paramserver.server.jobs.durability.clean_stop import STOP_TIMEOUT_S
+from paramserver.snapshots.files import newest_snapshots
 from tests.support.processes.cluster import DEADLINE_S, subprocess_env, until
 from tests.support.workloads.launched_kinds import STEPS, Project
 
@@ -130,3 +133,20 @@ def test_the_other_ranks_stay_until_rank_0_has_saved(project: Commands) -> None:
         other.wait(2 * STOP_GRACE_S)
     project.hold.unlink()
     assert first.wait(DEADLINE_S) == other.wait(DEADLINE_S) == 143
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("to_all", [False, True])
+def test_two_servers_wait_for_a_disk_that_stalls(project: Commands, to_all: bool) -> None:
+    process = project.train_a_little(TWO_SERVERS)
+    project.hold.touch()
+    servers = [child for child in psutil.Process(process.pid).children() if "--state" in child.cmdline()]
+    process.terminate()
+    for server in servers if to_all else ():
+        server.terminate()
+    with pytest.raises(subprocess.TimeoutExpired):
+        process.wait(STOP_TIMEOUT_S + 7)
+    project.hold.unlink()
+    assert process.wait(DEADLINE_S) == 143
+    [state] = project.folder.glob("runs/*/state")
+    assert newest_snapshots(state)[0].version >= 7

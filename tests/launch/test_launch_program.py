@@ -275,6 +275,29 @@ def test_only_trained_versions_count_and_failures_never_push_out_the_result(tmp_
 
 
 @pytest.mark.long
+def test_a_result_that_the_program_loads_is_not_deleted(tmp_path: Path) -> None:
+    launch(tmp_path, COUNTING, "--program")
+    [file] = tmp_path.glob("runs/count/programs/*/result/theta.npz")
+    code = "import numpy as np" + COUNTING.replace('{"w": 0.0}', f"dict(np.load({str(file)!r}))")
+    for number in range(6):
+        assert launch(tmp_path, f"{code}# {number}", "--program").returncode == 0
+    assert file.exists()
+
+
+@pytest.mark.long
+def test_modified_files_are_named_until_the_program_has_trained_with_them(tmp_path: Path) -> None:
+    code = COUNTING.replace("server.push", "assert step < len(open('data').read()); server.push") + "open('own', 'w')"
+    (tmp_path / "data").write_text("ab")
+    assert "modified" not in launch(tmp_path, code, "--program").stderr
+    (tmp_path / "data").write_text("cd")
+    for _ in range(2):
+        assert "last ran: data. " in launch(tmp_path, code, "--program").stderr
+    (tmp_path / "data").write_text("abcde")
+    assert launch(tmp_path, code, "--program").returncode == 0
+    assert "modified" not in launch(tmp_path, code, "--program").stderr
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("durability", ["snapshot", "none"])
 def test_an_interruption_replaces_the_result_only_after_an_update(tmp_path: Path, durability: str) -> None:
     code = COUNTING.replace("steps=5", f"steps=5, durability={durability!r}").replace("sys", "os, time")

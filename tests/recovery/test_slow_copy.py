@@ -8,6 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import paramserver as ps
+from paramserver.system.mapped_files import is_large
+from paramserver.wire.transport.data_channel import MAX_BYTES
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 from tests.support.processes.servers import changed_server
 from tests.support.workloads.launched_kinds import Project
@@ -66,3 +68,8 @@ def test_both_servers_copy_at_once_keep_answering_and_lose_no_worker(
         until(lambda: first.status().version > version + 1, "further steps")
         _, deaths = client.timeline()
         assert not deaths
+
+
+def test_a_theta_that_fits_in_a_unary_push_is_never_copied_in_a_thread() -> None:
+    # `UnaryRank` expects its events to be handled at once.
+    assert not is_large(MAX_BYTES - 1)

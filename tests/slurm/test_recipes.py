@@ -142,6 +142,7 @@ def test_a_job_that_is_submitted_again_after_its_time_limit_loses_no_step(slurm:
     project = slurm.project
     slurm.wait(slurm.submit(SINGLE_RECIPE, kind, "--time=1"), "TIMEOUT")
     assert 20 < project.steps() < STEPS
+    assert "the same command" in slurm.output()
     project.slow.unlink()
     slurm.wait(slurm.submit(SINGLE_RECIPE, kind), "COMPLETED")
     assert project.bits(kind, "runs/first") == undisturbed_bits(kind)

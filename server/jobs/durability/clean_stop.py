@@ -14,10 +14,11 @@ from paramserver.server.jobs.durability.persistence import Persistence
 from paramserver.server.jobs.followers import Followers
 from paramserver.server.partition.store import Store
 from paramserver.wire.errors import ParamserverError, Unreachable
+from paramserver.wire.limits import FINAL_SAVE_TIMEOUT_S
 
 log = logging.getLogger(__name__)
 
-#: How long a server that is stopping waits for the others, if its state is small.
+#: How long a server that is stopping waits for another that is silent, if its state is small.
 STOP_TIMEOUT_S = 15.0
 
 #: The timeout grows by the time to write θ at this speed. It is low, because several snapshots may follow each other.
@@ -25,7 +26,7 @@ _SLOWEST_BYTES_PER_S = 2e6
 
 
 def stop_timeout_s(store: Store | None) -> float:
-    """Return how long a server with this part of θ waits for the others when it stops."""
+    """Return how long a server with this part of θ waits for a silent server when it stops."""
     if store is None:
         return STOP_TIMEOUT_S
     # Count all of the dense θ, because the coordinator may hold all of it.
@@ -87,13 +88,21 @@ class CleanStop:
         controller = self._current()
         timeout_s = stop_timeout_s(controller.store if isinstance(controller, Controller) else None)
 
-        def give_up() -> None:
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def give_up(waited_s: float) -> None:
+            nonlocal timer
+            timer = loop.call_later(timeout_s, give_up, waited_s + timeout_s)
             late = [remote for remote in remotes if remote.owes_answer]
+            if waited_s < FINAL_SAVE_TIMEOUT_S:
+                # A follower that still sends heartbeats only has a slow disk.
+                late = [remote for remote in late if remote.last_heartbeat_at < loop.time() - timeout_s / 2]
             names = " and ".join(remote.name for remote in late)
             for remote in late:
-                remote.disconnect(Unreachable(f"{names} did not answer within {timeout_s:.0f} s"))
+                remote.disconnect(Unreachable(f"{names} did not answer within {waited_s:.0f} s"))
 
-        timer = asyncio.get_running_loop().call_later(timeout_s, give_up)
+        timer = loop.call_later(timeout_s, give_up, timeout_s)
         try:
             unsaved = await self._persistence.save_last(error)
             for answer in [remote.release(unsaved) for remote in remotes]:

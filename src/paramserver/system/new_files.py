@@ -12,13 +12,12 @@ import os
 import secrets
 import shutil
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
 from paramserver.system import disk
-from paramserver.system.mapped_files import is_large
 from paramserver.system.windows import access as windows_access
 
 log = logging.getLogger(__name__)
@@ -101,17 +100,16 @@ def write_text(path: Path, text: str, mode: int = 0o666) -> None:
         file.write(text.encode())
 
 
-def copy_file(source: Path, target: Path) -> None:
-    """Replace a file atomically with a copy of another. A large file gets a hard link instead, where possible."""
-    remove_unfinished(target)
-    if is_large(source.stat().st_size):
-        link = temporary_name(target)
-        with suppress(OSError):
-            os.link(source, link)
-            disk.replace(link, target)
-            return
-    with source.open("rb") as original, atomically(target) as copy:
-        shutil.copyfileobj(original, copy)
+def copy_files(sources: Iterable[Path], folder: Path) -> None:
+    """Copy files into a folder. No file there is replaced until all copies are on disk."""
+    with ExitStack() as stack:
+        for source in sources:
+            remove_unfinished(folder / source.name)
+            copy = stack.enter_context(atomically(folder / source.name, sync=False))
+            with source.open("rb") as original:
+                shutil.copyfileobj(original, copy)
+            copy.flush()
+            os.fsync(copy.fileno())
 
 
 def make_private(path: Path) -> None:

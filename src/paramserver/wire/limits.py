@@ -110,7 +110,7 @@ MAX_SELECTED_VALUES = 1 << 26
 #: Seconds for which the calls of a named key may keep all other calls waiting.
 TIME_SLICE_S = 0.05
 
-#: Longest automatic pause between the end of one snapshot, or of a script's save, and the next, in seconds.
+#: Longest automatic interval between the end of one snapshot, or of a script's save, and the next, in seconds.
 MAX_SAVE_INTERVAL_S = 600.0
 
 #: Seconds for which a stopped script may keep sending its state, and a run's own server may write its last snapshot.

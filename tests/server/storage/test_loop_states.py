@@ -186,4 +186,13 @@ def test_only_jobs_that_have_trained_push_out_another_and_its_owner_is_told(tmp_
         await states.close()
 
     asyncio.run(save())
-    assert notices == ["the saved state of run a was deleted; those of the last 2 runs are kept"]
+    assert notices == ["the saved state of run a was deleted; only 2 trained runs are kept"]
+
+
+def test_continue_from_prefers_the_run_that_had_the_same_data(tmp_path: Path) -> None:
+    def with_data(run: RunIdentity, data: str) -> RunIdentity:
+        return run.model_copy(update={"identity": {"script": run.job_id, "data": data}})
+
+    states = restarted(tmp_path, [(with_data(run_of(), "old"), 1), (with_data(run_of(), "new"), 2)])
+    edited = run_of("b", continue_from="a")
+    assert [rounds(states, with_data(edited, data)) for data in ("old", "new", "other")] == [[1], [2], [2]]

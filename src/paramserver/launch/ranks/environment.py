@@ -74,6 +74,9 @@ def _launch_id(environment: Mapping[str, str], world_size: int) -> str:
         names = ["PMIX_NAMESPACE"]
     else:
         names = ["SLURM_JOB_ID", "SLURM_RESTART_COUNT", "TORCHELASTIC_RUN_ID", "MASTER_PORT"]
+        if "PMI_RANK" in environment:
+            # MPICH and Intel MPI pass the variables of any scheduler to all ranks.
+            names += ["PBS_JOBID", "LSB_JOBID"]
         # The ranks may be in several steps, for example if each node has its own `srun`.
         if environment.get("SLURM_STEP_NUM_TASKS") == str(world_size):
             names.append("SLURM_STEP_ID")

@@ -228,6 +228,9 @@ class Leader:
             log.warning("no report from %s for %g s; %s", _describe_ranks(lost), RANK_TIMEOUT_S, effect)
         if not self._servers.processes:
             return
+        if self.roster.is_stopping and not self._servers.processes[0].alive:
+            # Some schedulers send their signal to every process.
+            raise JobFailed("the server has stopped")
         self._servers.check()
         try:
             self.roster.check()

@@ -48,7 +48,7 @@ class Roster:
     def report(self, member: Member) -> Role:
         """Note that a rank is alive, and return its role."""
         if member.launch_id != self._launch_id:
-            theirs, ours = (each or "no launcher's id" for each in (self._launch_id, member.launch_id))
+            theirs, ours = (each or "no launch id" for each in (self._launch_id, member.launch_id))
             return Role(attempt="", refusal=f"its rank 0 has {theirs}, but this rank has {ours}")
         with self._lock:
             before, reported_at = self._reports.get(member.rank, (None, 0.0))
@@ -84,7 +84,7 @@ class Roster:
     def begin(self, check: Callable[[], None], timeout_s: float = math.inf) -> None:
         """Begin an attempt, and wait until the ranks have stopped their followers or program. `check` may raise."""
         with self._lock:
-            self._common_role = Role(attempt=os.urandom(8).hex(), is_stopping=self._common_role.is_stopping)
+            self._common_role = Role(attempt=os.urandom(8).hex(), is_stopping=self.is_stopping)
             self._followers = {}
         attempt = self._common_role.attempt
         wait_until(lambda: all(each.attempt == attempt for each in self.members().values()), check, timeout_s)
@@ -139,6 +139,11 @@ class Roster:
         """Ask ranks that are interrupted to stay until the leader has saved the run and exits."""
         with self._lock:
             self._update(is_stopping=True)
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether `announce_stop` was called."""
+        return self._common_role.is_stopping
 
     def end(self, failure: str = "") -> None:
         """Answer all further reports by saying that the run is over."""

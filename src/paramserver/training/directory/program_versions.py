@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import re
 import shutil
 from collections.abc import Collection, Mapping
@@ -21,10 +22,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from paramserver.server.storage.wal_reader import reach, segments
-from paramserver.snapshots.files import snapshot_files, tag_of
+from paramserver.snapshots.files import snapshot_files, stored_jobs, tag_of
 from paramserver.snapshots.snapshot import read_metadata
 from paramserver.system.disk import sync_folder
-from paramserver.system.new_files import copy_file, write_text
+from paramserver.system.new_files import copy_files, write_text
 from paramserver.tabular.saved_model import THETA_FILE, write_theta
 from paramserver.training.directory.files import (
     DENSE_THETA_FILE,
@@ -96,10 +97,25 @@ class ProgramVersion(NamedTuple):
             return True
         return False
 
-    def note_running(self) -> None:
-        """Set `last_run_at` to now. Its server must have started, because it refuses a new directory with a file."""
+    @property
+    def saved_steps(self) -> int:
+        """The number of steps in its newest snapshot."""
+        return max((steps for _, steps in stored_jobs(self.state)), default=0)
+
+    def note_running(self, at: float | None = None) -> None:
+        """Set `last_run_at`, by default to now. Start the server first: it refuses a new folder that is not empty."""
         with suppress(OSError):
             (self.state / _LAST_RUN_FILE).touch()
+            if at is not None:
+                os.utime(self.state / _LAST_RUN_FILE, (at, at))
+
+    def prefers_result_to(self, status: str, theta_version: int) -> bool:
+        """Return whether its result must stay, rather than give way to a θ with this status and version."""
+        if status == "done" or self.status in ("", "failed"):
+            return False
+        # Without snapshots, a run starts over, so its θ can be older than the result.
+        is_older = bool(theta_version < result_entry(self.result, "version"))
+        return status == "failed" or (status == "interrupted" and (self.status == "done" or is_older))
 
     def prepare_result(self) -> Path:
         """Create the folder of the result, and return the path to which all of θ has to be written."""
@@ -117,30 +133,32 @@ class ProgramVersion(NamedTuple):
     def make_latest(self) -> None:
         """Replace the θ at the top of the run directory with this version's result."""
         with wrap_disk_errors(self.run):
-            for name in (THETA_FILE, DENSE_THETA_FILE):
-                copy_file(self.result / name, self.run / name)
+            copy_files([self.result / THETA_FILE, self.result / DENSE_THETA_FILE], self.run)
+        # The files are replaced by now, so an error must not make them look like an earlier run's.
+        with suppress(OSError):
             write_text(self.run / _LATEST_FILE, self.id)
 
 
 def versions_in(run: Path) -> list[ProgramVersion]:
-    """Return the versions in a run directory, the one that ran last first."""
+    """Return the versions in a run directory, most recently run first."""
     names = (folder.name for folder in (run / PROGRAMS_FOLDER).glob("*"))
     versions = (ProgramVersion(run, name) for name in names if _VERSION_ID.fullmatch(name))
     return sorted(versions, key=lambda version: version.last_run_at, reverse=True)
 
 
-def delete_old_versions(current: ProgramVersion) -> None:
+def delete_old_versions(current: ProgramVersion, code: str) -> None:
     """Delete the versions that have never trained, and all but the last `KEPT_VERSIONS` of the others.
 
-    The current version always stays, and so do those with the latest result and with the latest complete one.
+    The current version always stays, and so do those with the latest result and with the latest complete one. So does
+    any whose id appears in the current `code`, which may start from its result.
     """
     versions = versions_in(current.run)
     trained = [version for version in versions if version.has_trained]
-    done = [version for version in trained if version.status == "done"]
+    ended = [version for version in trained if version.status in ("done", "stopped")]
     latest = ProgramVersion(current.run, read_text(current.run / _LATEST_FILE))
-    kept = {current, latest, *done[:1], *trained[:KEPT_VERSIONS]}
+    kept = {current, latest, *ended[:1], *trained[:KEPT_VERSIONS]}
     for version in versions:
-        if version in kept:
+        if version in kept or version.id in code:
             continue
         if version in trained:
             log.warning(

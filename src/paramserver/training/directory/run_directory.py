@@ -122,7 +122,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         self.identity = (self.origin or RunOrigin()).identity
         self._was_discarded = False
         is_from_failure = result_entry(self.path, "status") == "failed" and result_entry(self.path, "theta_sha256")
-        #: Whether an earlier attempt has left parameters, other than those with which it failed.
+        #: Whether the directory holds parameters from an earlier attempt that did not fail.
         self.has_result = (self.path / THETA_FILE).exists() and not is_from_failure
 
     def __exit__(self, *_: object) -> None:

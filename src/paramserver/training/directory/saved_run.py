@@ -33,7 +33,7 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
     # Prefer the saved parameters to a snapshot if the last attempt wrote them. Stopped attempts write them too.
     if not (folder / JOB_FILE).exists() or RunDirectory.is_done(folder) or result_entry(folder, "theta_sha256"):
         return read_saved(folder), None
-    if result_entry(folder, "theta_is_from_earlier_run"):
+    if result_entry(folder, "status") == "failed" and result_entry(folder, "theta_is_from_earlier_run"):
         saved = read_saved(folder)
         log.warning("the last run in %s has failed: this is the result of an earlier one", folder)
         return saved, None

@@ -72,9 +72,7 @@ class InProcessState:
         except (StateError, MemoryError) as error:
             if (reason := describe_snapshot_error(error)) != self._error:
                 saved = max((steps for _, steps in stored_jobs(self._directory.path)), default=0)
-                log.warning(
-                    "%s; an interruption would lose the steps since the last snapshot, of step %d", reason, saved
-                )
+                log.warning("%s; an interruption would lose the steps since the last snapshot (step %d)", reason, saved)
             self._error = reason
         self._due_at = time.monotonic() + controller.job.server.snapshot_interval_s(time.monotonic() - began)
 

@@ -356,7 +356,7 @@ class TrainingAttempt:
             # A PyTorch module may have added or converted tensors.
             is_stored = theta.keys() == self._stored.keys() and all(theta[name] is self._stored[name] for name in theta)
             summary = result.summary()
-            if result.status == "failed" and not theta:
+            if not theta:
                 summary |= self._directory.report_earlier_result()
             self._directory.finish(theta, summary, result.timeline, result.deaths, self._tables, is_stored)
 

@@ -86,25 +86,38 @@ def launch_program(launch: Launch, command: Job, on_start: Callable[[], None]) -
         leader.start()
         on_start()
         client = stack.enter_context(RunClient(leader.address, START_TIMEOUT_S, leader.check))
-        _continue_earlier_job(client, directory)
+        _continue_earlier_job(client)
         # Delete only at the end: a rank that is restarted may load an old result again.
-        stack.callback(delete_old_versions, version)
-        stack.callback(version.note_running)
-        leader.open_for_program()
-        try:
-            _wait_for_exits(leader, client, program, version)
-            result |= export_from_server(client, version)
-        except BaseException as error:
-            is_interrupted = isinstance(error, KeyboardInterrupt)
-            leader.roster.announce_stop()
-            # Do not wait under another launcher: `mpirun` kills its tasks a second after it has interrupted them.
-            leader.roster.begin(leader.check_ranks, 0 if launch.group else _STOP_TIMEOUT_S)
-            result |= _save_and_export(leader, client, version, is_interrupted)
-            if is_interrupted and version.can_continue:
-                error.add_note("the same command continues from the saved state")
-            raise
-        if result["reason"] == UNFINISHED:
-            log.warning("%s; the same command continues it", UNFINISHED)
+        code = "".join(read_text(command.folder / name) for name in command.versions)
+        stack.callback(delete_old_versions, version, code)
+        _run_and_export(launch, leader, client, version, result)
+
+
+def _run_and_export(
+    launch: Launch, leader: Leader, client: RunClient, version: ProgramVersion, result: dict[str, Any]
+) -> None:
+    """Run the program's processes, and add the entries of its θ to `result`, even if they are interrupted."""
+    assert launch.program is not None
+    last_run_at = version.last_run_at
+    saved_steps = version.saved_steps
+    leader.open_for_program()
+    try:
+        _wait_for_exits(leader, client, launch.program, version)
+        version.note_running()
+        result |= export_from_server(client, version)
+    except BaseException as error:
+        is_interrupted = isinstance(error, KeyboardInterrupt)
+        leader.roster.announce_stop()
+        # Do not wait under another launcher: `mpirun` kills its tasks a second after it has interrupted them.
+        leader.roster.begin(leader.check_ranks, 0 if launch.group else _STOP_TIMEOUT_S)
+        result |= _save_and_export(leader, client, version, is_interrupted)
+        # If no step was added, the next attempt has to warn of the same modified files.
+        version.note_running(last_run_at if 0 < saved_steps == version.saved_steps else None)
+        if is_interrupted and version.can_continue:
+            error.add_note("the same command continues from the saved state")
+        raise
+    if result["reason"] == UNFINISHED:
+        log.warning("%s; the same command continues it", UNFINISHED)
 
 
 def _warn_of_modified_files(version: ProgramVersion, command: Job) -> None:
@@ -147,17 +160,15 @@ def _save_and_export(
         return {}
 
 
-def _continue_earlier_job(client: RunClient, directory: RunDirectory) -> None:
+def _continue_earlier_job(client: RunClient) -> None:
     """Resume a job that has failed or was stopped from outside, and say so if the job has nothing left to do."""
     status = client.status()
     if status.state == "failed" or (status.state == "stopped" and status.cause != "program"):
         client.resume(status.job_id)
     elif status.state in FINAL_STATES:
         log.warning(
-            "this run has already ended (%s), so the program gets the saved θ unless it asks for more steps. To train "
-            "again, for example on changed data, add --name NEW, or delete %s",
+            "this run has already ended (%s), so the program gets the saved θ. To train again, add --name NEW",
             status.reason,
-            directory.path,
         )
 
 

@@ -37,7 +37,7 @@ def export_from_server(client: RunClient, version: ProgramVersion, is_interrupte
     entries: dict[str, Any] = {"status": status.state, "reason": status.reason}
     if status.state not in FINAL_STATES:
         entries = {"status": "interrupted"} if is_interrupted else {"status": "stopped", "reason": UNFINISHED}
-        if version.status == "done":
+        if version.prefers_result_to("interrupted", status.version):
             return entries
     if not status.version and (version.run / THETA_FILE).exists():
         log.warning("the program has made no update")
@@ -68,9 +68,7 @@ def export_from_snapshot(version: ProgramVersion, is_interrupted: bool) -> dict[
     if snapshot.engine.phase in FINAL_STATES:
         # Training has ended, and only the code after the loop has not.
         status = snapshot.engine.phase
-    if version.status == "done" and status != "done":
-        return {}
-    if status == "failed" and version.status not in ("", "failed"):
+    if version.prefers_result_to(status, snapshot.version):
         return {}
     file = version.prepare_result()
     tables = snapshot.parameters.tables
@@ -81,7 +79,7 @@ def export_from_snapshot(version: ProgramVersion, is_interrupted: bool) -> dict[
     entries = {"status": status, "version": snapshot.version, "theta_sha256": theta_sha256(theta)}
     version.finish_result(theta, tables, entries)
     if not is_interrupted:
-        log.warning("the last saved θ of this run, of version %d, is in %s", snapshot.version, version.theta_file)
+        log.warning("this run's last saved θ (after %d updates) is in %s", snapshot.version, version.theta_file)
         return {}
     _make_latest(version)
     return entries

@@ -134,11 +134,13 @@ def _find_matching_run(paths: Iterable[Path], job: Job, name: str, **settings: A
             others.append((path, "; ".join(differing)))
     if others:
         path, changes = others[0]
+        finished = [run.absolute().as_posix() for run, _ in others if RunDirectory.is_done(run)]
         log.warning(
             "a new run begins, because the job differs from the run in %s: %s. To continue that run instead, undo the "
-            "change",
+            "change%s",
             path,
             changes,
+            f'. To start from the last result, set task.start = "{finished[0]}"' if finished else "",
         )
     return None
 

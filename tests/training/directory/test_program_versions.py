@@ -1,0 +1,47 @@
+"""When the result of a launched program is replaced."""
+
+from __future__ import annotations
+
+import errno
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+
+import paramserver as ps
+from paramserver.tabular.saved_model import write_theta
+from paramserver.training.directory.program_versions import ProgramVersion
+
+
+def with_result(run: Path, updates: int, status: str = "done") -> ProgramVersion:
+    version = ProgramVersion(run, f"{updates:012}")
+    version.state.mkdir(parents=True)
+    theta = {"w": np.full(3, float(updates))}
+    write_theta(version.prepare_result(), theta)
+    version.finish_result(theta, (), {"status": status, "version": updates})
+    return version
+
+
+def test_a_disk_with_room_for_one_file_replaces_neither(tmp_path: Path) -> None:
+    with_result(tmp_path, 1).make_latest()
+    before = {file: file.read_bytes() for file in tmp_path.glob("*theta*")}
+    second = with_result(tmp_path, 2)
+    with patch("os.fsync", side_effect=[None, OSError(errno.ENOSPC, "full")]), pytest.raises(ps.RequestError):
+        second.make_latest()
+    assert {file: file.read_bytes() for file in tmp_path.glob("*theta*")} == before
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "updates", "stays"),
+    [
+        ("done", "done", 60, False),
+        ("done", "interrupted", 60, True),
+        ("stopped", "interrupted", 6, True),
+        ("stopped", "interrupted", 60, False),
+        ("interrupted", "failed", 60, True),
+        ("failed", "failed", 60, False),
+    ],
+)
+def test_which_theta_replaces_a_result(tmp_path: Path, old: str, new: str, updates: int, stays: bool) -> None:
+    assert with_result(tmp_path, 50, old).prefers_result_to(new, updates) == stays
