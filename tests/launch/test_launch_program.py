@@ -150,6 +150,8 @@ def test_a_run_that_has_stopped_itself_stays_as_it_is(tmp_path: Path) -> None:
     assert len(launch(tmp_path, code, "--program").stderr.splitlines()) == 2
     assert "this run has already ended" in launch(tmp_path, code, "--program").stderr
     assert total(tmp_path) == 3
+    [kept] = tmp_path.glob("runs/count/programs/*/result/result.json")
+    assert json.loads(kept.read_bytes())["status"] == "done"
 
 
 @pytest.mark.long

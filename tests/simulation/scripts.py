@@ -117,7 +117,7 @@ class States:
     def find(self, run: RunIdentity) -> StateChoice:
         return choose(run, self.saved[::-1])
 
-    def add(self, state: SavedState, _chunks: Sequence[bytes]) -> Future[str]:
+    def add(self, state: SavedState, _chunks: Sequence[bytes], _notify: object) -> Future[str]:
         self.saved.append(state)
         written = Future[str]()
         written.set_result("")

@@ -325,14 +325,23 @@ class Interruption:
         self._handled = [
             each for each, default in _DEFAULT_HANDLERS.items() if is_main and signal.getsignal(each) is default
         ]
-        self._timer = threading.Timer(_MAX_SIGNAL_DELAY_S, lambda: os.kill(self._pid, self.number))
+        self._is_overdue = False
+        self._timer = threading.Timer(_MAX_SIGNAL_DELAY_S, self._give_up)
         self._timer.daemon = True
         for number in self._handled:
             signal.signal(number, self._hold)
 
+    def _give_up(self) -> None:
+        self._is_overdue = True
+        os.kill(self._pid, self.number)
+
     def _hold(self, number: int, _frame: FrameType | None) -> None:
         # Check the pid, because forked DataLoader workers inherit this handler and must not defer the signal.
-        is_held = not self.number and os.getpid() == self._pid and self._has_state()
+        may_hold = os.getpid() == self._pid and not self._is_overdue
+        if may_hold and self.number and number == signal.SIGTERM:
+            # A scheduler may signal both this process and its worker, which passes the signal on.
+            return
+        is_held = may_hold and not self.number and self._has_state()
         self.number = number
         if is_held:
             self._timer.start()

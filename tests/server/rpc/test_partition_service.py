@@ -34,7 +34,7 @@ class Follower:
     def __init__(self) -> None:
         self.done: list[pb.FollowRequest] = []
 
-    def carry_out(self, command: pb.FollowRequest) -> None:
+    async def carry_out(self, command: pb.FollowRequest) -> None:
         if command == SAVE:
             raise ProtocolError("not this")
         self.done.append(command)

@@ -193,6 +193,7 @@ def test_continue_from_prefers_the_run_that_had_the_same_data(tmp_path: Path) ->
     def with_data(run: RunIdentity, data: str) -> RunIdentity:
         return run.model_copy(update={"identity": {"script": run.job_id, "data": data}})
 
-    states = restarted(tmp_path, [(with_data(run_of(), "old"), 1), (with_data(run_of(), "new"), 2)])
+    restarted(tmp_path, [(with_data(run_of(), "old"), 1), (with_data(run_of(), "new"), 2)])
     edited = run_of("b", continue_from="a")
-    assert [rounds(states, with_data(edited, data)) for data in ("old", "new", "other")] == [[1], [2], [2]]
+    for data, round in (("old", 1), ("new", 2), ("other", 2)):
+        assert rounds(LoopStates(tmp_path, 5), with_data(edited, data)) == [round]

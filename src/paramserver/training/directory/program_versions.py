@@ -88,8 +88,10 @@ class ProgramVersion(NamedTuple):
     @property
     def can_continue(self) -> bool:
         """Whether its state has an update. Files that cannot be read might have one, so they count too."""
+        if not self.state.exists():
+            return False
         try:
-            for file in snapshot_files(self.state) if self.state.exists() else ():
+            for file in snapshot_files(self.state):
                 engine = read_metadata(file)["engine"]
                 if (engine and engine["version"]) or reach(0, segments(self.state, tag_of(file))):
                     return True
@@ -154,9 +156,9 @@ def delete_old_versions(current: ProgramVersion, code: str) -> None:
     """
     versions = versions_in(current.run)
     trained = [version for version in versions if version.has_trained]
-    ended = [version for version in trained if version.status in ("done", "stopped")]
+    done = [version for version in trained if version.status == "done"]
     latest = ProgramVersion(current.run, read_text(current.run / _LATEST_FILE))
-    kept = {current, latest, *ended[:1], *trained[:KEPT_VERSIONS]}
+    kept = {current, latest, *done[:1], *trained[:KEPT_VERSIONS]}
     for version in versions:
         if version in kept or version.id in code:
             continue

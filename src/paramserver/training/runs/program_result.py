@@ -44,7 +44,7 @@ def export_from_server(client: RunClient, version: ProgramVersion, is_interrupte
         return entries
     theta, theta_version = client.pull(status.job_id, file=version.prepare_result())
     entries |= {"version": theta_version, "theta_sha256": theta_sha256(theta)}
-    version.finish_result(theta, status.table_rows, entries)
+    version.finish_result(theta, status.table_rows, entries | {"status": _outcome(entries["status"], status.cause)})
     _make_latest(version)
     return entries
 
@@ -67,7 +67,7 @@ def export_from_snapshot(version: ProgramVersion, is_interrupted: bool) -> dict[
     status = "interrupted" if is_interrupted else "failed"
     if snapshot.engine.phase in FINAL_STATES:
         # Training has ended, and only the code after the loop has not.
-        status = snapshot.engine.phase
+        status = _outcome(snapshot.engine.phase, snapshot.engine.cause)
     if version.prefers_result_to(status, snapshot.version):
         return {}
     file = version.prepare_result()
@@ -83,6 +83,11 @@ def export_from_snapshot(version: ProgramVersion, is_interrupted: bool) -> dict[
         return {}
     _make_latest(version)
     return entries
+
+
+def _outcome(state: str, cause: str) -> str:
+    """Return the status of a version's result. A program that has stopped its own job counts as done."""
+    return "done" if cause == "program" else state
 
 
 def _make_latest(version: ProgramVersion) -> None:

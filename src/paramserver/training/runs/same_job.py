@@ -140,7 +140,9 @@ def _find_matching_run(paths: Iterable[Path], job: Job, name: str, **settings: A
             "change%s",
             path,
             changes,
-            f'. To start from the last result, set task.start = "{finished[0]}"' if finished else "",
+            f'. To start from the last result, set task.start = "{finished[0]}"'
+            if finished and not job.task.start
+            else "",
         )
     return None
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.controller.controller import Controller
 from paramserver.server.engine import events as ev
+from paramserver.server.storage.snapshot import copy_parameters
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
@@ -37,16 +37,20 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.001)
 
 
-def test_snapshots_continue_after_one_failed_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_large", [False, True])
+def test_snapshots_continue_after_one_failed_copy(
+    tmp_path: Path, is_large: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     training = Saved(tmp_path / "state", often(train__steps=1_000_000))
-    snapshot, has_memory = Controller.snapshot, True
+    has_memory = True
 
-    def copied(controller: Controller) -> Any:
+    def copied(*arguments: Any, **keywords: Any) -> Any:
         if not has_memory:
             raise MemoryError("Unable to allocate 191. MiB")
-        return snapshot(controller)
+        return copy_parameters(*arguments, **keywords)
 
-    monkeypatch.setattr(Controller, "snapshot", copied)
+    monkeypatch.setattr("paramserver.server.storage.snapshot.copy_parameters", copied)
+    monkeypatch.setattr("paramserver.server.storage.snapshot.is_large", lambda _: is_large)
 
     async def scenario() -> None:
         nonlocal has_memory
