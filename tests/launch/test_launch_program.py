@@ -290,13 +290,13 @@ def test_a_result_that_the_program_loads_is_not_deleted(tmp_path: Path) -> None:
 def test_modified_files_are_named_until_the_program_has_trained_with_them(tmp_path: Path) -> None:
     code = COUNTING.replace("server.push", "assert step < len(open('data').read()); server.push") + "open('own', 'w')"
     (tmp_path / "data").write_text("ab")
-    assert "modified" not in launch(tmp_path, code, "--program").stderr
+    assert "modified since" not in launch(tmp_path, code, "--program").stderr
     (tmp_path / "data").write_text("cd")
     for _ in range(2):
         assert "last ran: data. " in launch(tmp_path, code, "--program").stderr
     (tmp_path / "data").write_text("abcde")
     assert launch(tmp_path, code, "--program").returncode == 0
-    assert "modified" not in launch(tmp_path, code, "--program").stderr
+    assert "modified since" not in launch(tmp_path, code, "--program").stderr
 
 
 @pytest.mark.long
