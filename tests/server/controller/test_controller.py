@@ -133,3 +133,24 @@ def test_the_best_theta_is_discarded_if_the_servers_hold_different_versions_of_i
     run.engine.validation.state = ValidationState(step=6, version=6, best_version=5, best_loss=0.1)
     asyncio.run(begin_on_remotes(run, pb.Begin()))
     assert run.engine.validation.state.best_version == best
+
+
+def test_a_worker_whose_heartbeat_has_waited_for_a_copy_keeps_its_lease() -> None:
+    async def scenario() -> None:
+        run = controller()
+        run.feed(ev.Joined("a"))
+        run.feed(ev.Pulled("a"))
+        term = run.engine.shards[0].term
+        copying = asyncio.get_running_loop().create_future()
+        run.inbox.put(then=lambda: run.inbox.pause_during(copying).cancel())
+        run.feed(ev.Tick())
+        run.feed(ev.Heartbeat("a"))
+        run.clock = lambda: 60.0
+        copying.set_result(None)
+        await run.inbox.until_handled()
+        assert (run.engine.workers["a"].alive, run.engine.shards[0].term) == (True, term)
+        run.clock = lambda: 120.0
+        run.feed(ev.Tick())
+        assert not run.engine.workers["a"].alive
+
+    asyncio.run(scenario())
