@@ -35,6 +35,8 @@ class WorkerIdentity:
     program: str = ""
     #: Whether the worker is a program with `repeat=False`.
     cannot_repeat: bool = False
+    #: See `Initial.init_sha256`.
+    init_sha256: str = ""
     #: A random id for this process. The PID is not enough, because PIDs often collide across containers.
     instance: int = field(default_factory=lambda: int.from_bytes(os.urandom(8), "little"))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import json
 import logging
 import threading
@@ -122,6 +123,8 @@ class ControlClient:
         self._sent: dict[str, Job] = {}
         #: The name of the key with which the last job was sent.
         self._key_name = ""
+        #: The warnings about results that the user has seen, as (job id, text).
+        self._seen_warnings: builtins.set[tuple[str, str]] = set()
         self._connect()
 
     def __enter__(self) -> Self:
@@ -435,6 +438,7 @@ class ControlClient:
         """
         retry = self._retry(self.absent_s)
         pulled = retry.call(lambda _: self._pull_once(request, retry, path))
+        self._log_warnings(pulled, request.job_id)
         if pulled.is_program or request.HasField("selection"):
             return pulled, None
         # Prefer the cached status: a server without a state directory forgets a job as soon as the next one starts.
@@ -444,6 +448,12 @@ class ControlClient:
         if status.state == "waiting":
             raise NotReady(f"job {status.name} was resumed, and is waiting for its turn")
         return pulled, status
+
+    def _log_warnings(self, pulled: Pulled, name: str) -> None:
+        for text in map(printable, pulled.warnings):
+            if (pulled.job_id, text) not in self._seen_warnings:
+                self._seen_warnings.add((pulled.job_id, text))
+                log.warning("job %s: %s", printable(name or pulled.job_id), text)
 
     def set(self, job: str = "", **settings: float | None) -> SettingsChange:
         """Change settings of the running job. Return when the change is on disk.

@@ -37,6 +37,8 @@ class Pulled(NamedTuple):
     version: int
     job_id: str
     is_program: bool
+    #: See `StatusResponse.warnings`.
+    warnings: list[str]
     #: Whether the parameters are in the file that the caller has named.
     is_stored: bool = False
 
@@ -66,7 +68,7 @@ def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pul
         for offset, values in vector:
             flat[offset : offset + values.size] = values
         _check_end(stream)
-        return Pulled(layout.views(flat), first.version, first.job_id, first.is_program)
+        return Pulled(layout.views(flat), first.version, first.job_id, first.is_program, [*first.warnings])
 
     if len(first.tables) != len(tables):
         raise ProtocolError(f"the server names the sizes of {len(first.tables)} of its {len(tables)} tables")
@@ -94,7 +96,9 @@ def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pul
             receiver.add(label, as_bytes(values), header.offsets[name] + start * values[:1].nbytes)
         _check_end(stream)
         (file,) = receiver.finish()
-    return Pulled(load_tensors(file.content()), first.version, first.job_id, first.is_program, is_stored)
+    return Pulled(
+        load_tensors(file.content()), first.version, first.job_id, first.is_program, [*first.warnings], is_stored
+    )
 
 
 def _read_vector(chunks: Iterator[pb.PullResponse], layout: Layout) -> Iterator[tuple[int, Array]]:

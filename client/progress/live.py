@@ -90,6 +90,9 @@ def render(view: View, max_workers: int | None = None, is_wide: bool = True) -> 
     if status.reason and status.state in FINAL_STATES:
         # On a line of its own, so that a narrow terminal does not cut it off.
         parts.append(Text(status.reason))
+    # The reason above already describes a failure.
+    if status.state != "failed":
+        parts += [Text(f"warning: {text}", style="bold yellow") for text in status.warnings]
     if status.job_id:
         parts += [_bar(view), _numbers(view)]
     parts += owner_lines
@@ -129,7 +132,8 @@ def _headline(view: View) -> Text:
         parts = format_count(view.shards, "rank" if view.has_ranks else "worker" if view.is_program else "shard")
         mode = f"weighted {view.mode}" if view.setting("train", "weighted", False) else view.mode
         text.append(f" · {mode} · {parts} · job {status.name or status.job_id} · ")
-    text.append(name_of_end(status.state, status.cause), style=_COLOURS.get(status.state, "cyan"))
+    colour = "yellow" if status.warnings and status.state != "failed" else _COLOURS.get(status.state, "cyan")
+    text.append(name_of_end(status.state, status.cause), style=colour)
     if status.reason and status.state not in FINAL_STATES:
         text.append(f": {status.reason}")
     return text

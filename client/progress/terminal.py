@@ -48,6 +48,10 @@ class PlainLines:
         if view.server and not self._has_reported_idle and (idle := idle_workers(view)):
             self._has_reported_idle = True
             _print(idle)
+        # The caller reports the end of a job, with its warnings.
+        for text in status.warnings if status.state == "train" else ():
+            if text not in before.status.warnings:
+                _print(f"warning: {text}")
         known = {worker.name for worker in before.dead}
         for worker in view.dead:
             if worker.name not in known:

@@ -17,5 +17,5 @@ with ps.connect("127.0.0.1:50051", "federated", init=init, workers=2, rank=rank,
         new = old.copy()
         for _ in range(10):
             new -= 0.1 * x.T @ (x @ new - y) / len(y)
-        server.push({"w": old - new}, samples=len(y))
+        server.push({"w": old - new}, samples=len(y), loss=np.mean((x @ old - y) ** 2) / 2)
     print(server.pull()["w"].round(3))

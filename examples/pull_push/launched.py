@@ -13,6 +13,6 @@ with ps.connect(init={"w": 0.0, "b": 0.0}, steps=300, learning_rate=0.1) as serv
     for _ in server.steps():
         theta = server.pull()
         error = theta["w"] * x + theta["b"] - y
-        server.push({"w": np.mean(error * x), "b": np.mean(error)}, samples=len(x))
+        server.push({"w": np.mean(error * x), "b": np.mean(error)}, samples=len(x), loss=np.mean(error**2) / 2)
     if server.rank == 0:
         print(server.pull())

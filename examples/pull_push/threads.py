@@ -8,7 +8,8 @@ import paramserver as ps
 def work(address, rank):
     with ps.connect(address, "mean", init={"w": 0.0}, workers=2, rank=rank, steps=200, learning_rate=0.1) as server:
         for _ in server.steps():
-            server.push({"w": server.pull()["w"] - rank})
+            error = server.pull()["w"] - rank
+            server.push({"w": error}, loss=error**2 / 2)
 
 
 with ps.LocalCluster(workers=0) as cluster, ThreadPoolExecutor(2) as pool:

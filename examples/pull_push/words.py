@@ -24,8 +24,10 @@ with ps.connect("127.0.0.1:50051", "words", tables=tables, workers=2, rank=rank,
         words, contexts = batch(step)  # keys of the shapes (64,) and (64, 4)
         rows = server.pull(rows={"in": words, "out": contexts})
         u, v = rows["in"][:, None], rows["out"]  # (64, 1, 16) and (64, 4, 16)
-        error = (1 / (1 + np.exp(-(u * v).sum(2))) - LABELS)[..., None] / len(words)
-        server.push({"in": (words, (error * v).sum(1)), "out": (contexts, error * u)}, samples=len(words))
+        scores = (u * v).sum(2)
+        loss = (np.logaddexp(0, scores) - LABELS * scores).sum() / len(words)
+        error = (1 / (1 + np.exp(-scores)) - LABELS)[..., None] / len(words)
+        server.push({"in": (words, (error * v).sum(1)), "out": (contexts, error * u)}, samples=len(words), loss=loss)
     vectors = server.pull(rows={"in": np.arange(100)})["in"]
 
 nearest = np.argsort(np.linalg.norm(vectors - vectors[42], axis=1))[:10]

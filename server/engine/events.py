@@ -183,6 +183,8 @@ class Initialised(NamedTuple):
     divides_validation: bool = False
     #: Whether the model has computed the first rows of a table, so that no row may be removed.
     needs_all_rows: bool = False
+    #: See `Initial.init_sha256`.
+    init_sha256: str = ""
 
 
 class Scored(NamedTuple):
@@ -249,6 +251,22 @@ class Measured(NamedTuple):
     gradient_norm: float
 
 
+class Sampled(NamedTuple):
+    """The largest absolute values on one partition: in the gradients that make a version, and in θ before them."""
+
+    partition: int
+    version: int
+    gradient: float
+    theta: float
+
+
+class NotFiniteSeen(NamedTuple):
+    """A program could not push, because its gradient or its loss was not finite."""
+
+    #: The largest absolute value in the θ that it had pulled.
+    theta: float
+
+
 class SearchEnded(NamedTuple):
     """The optimizer has found the minimum, or cannot lower the loss any more."""
 
@@ -311,6 +329,8 @@ Event = (
     | Misbehaved
     | Failed
     | Measured
+    | Sampled
+    | NotFiniteSeen
     | SearchEnded
     | SettingsChanged
     | StopRequested
@@ -404,7 +424,13 @@ class BarWorker(NamedTuple):
 
 
 class Warn(NamedTuple):
-    """Tell the user something: in a note of the job's result, or in the logs of a program's workers."""
+    """Tell the user of an incident: in a note on the job's data, or in the logs of a program's workers."""
+
+    text: str
+
+
+class AnnounceWarning(NamedTuple):
+    """The job has a new warning about its result, see `ResultWarnings`. Tell a program's workers at once."""
 
     text: str
 
@@ -478,6 +504,7 @@ Effect = (
     | Rebalanced
     | BarWorker
     | Warn
+    | AnnounceWarning
     | Progress
     | Keep
     | Validated

@@ -7,15 +7,12 @@ from __future__ import annotations
 
 import math
 
-from paramserver.server.engine.health.first_loss import FirstLoss
 from paramserver.wire.errors import how_to_set
 from paramserver.wire.job.schema import Job, StopSection
-from paramserver.wire.job.states import Ending
+from paramserver.wire.job.states import DIVERGED, Cause, Ending
 
 #: How many times in a row `stop.tolerance` must be met.
 PATIENCE = 3
-
-DIVERGED = "the run diverged"
 
 
 class StopRule:
@@ -93,24 +90,34 @@ def explain_divergence(job: Job, version: int, reason: str) -> str:
             f"{reason}; θ has had no update yet, so {learning_rate_setting(job)} is not the cause: check the data and "
             f"the model{_standardize_advice(job)}"
         )
-    return f"{DIVERGED}: {_divergence_advice(job)}; {reason}"
+    return f"{DIVERGED}: {divergence_advice(job)}; {reason}"
 
 
-def explain_high_loss(job: Job, first_loss: FirstLoss, loss: float) -> str:
-    """Return a warning if a job ends far above its first loss, and otherwise an empty string."""
-    # An earlier model's first batch can have a loss near 0 by chance.
-    if job.task.start or not first_loss.is_far_below(loss):
+def explain_unfinished_search(job: Job, cause: Cause, steps: int) -> str:
+    """Return a warning if a line search has ended before the minimum, and otherwise an empty string."""
+    if not job.optimizer.uses_line_search or cause not in ("stalled", "steps"):
         return ""
-    return f"{DIVERGED}: the loss has risen from {first_loss.value:.6g} to {loss:.6g}; {_divergence_advice(job)}"
+    if cause == "stalled":
+        precision = "" if job.train.dtype == "float64" else ", or use float64"
+        return (
+            "lbfgs has stalled before the minimum: check the gradient's sign, and that the gradient and the loss are "
+            f"of all rows and belong together. If they are, scale the features{precision}"
+        )
+    longer = f"steps={10 * steps}" if job.train.steps else f"epochs={math.ceil(10 * (job.train.epochs or steps))}"
+    other = "scale the features" if job.program else "a higher penalty l2 in the options of the model"
+    return f"lbfgs has not found the minimum after {steps} steps: set {longer}, or {other}"
 
 
-def _divergence_advice(job: Job) -> str:
+def divergence_advice(job: Job) -> str:
+    """Return what the user can do about a divergence."""
     train = job.train
     lower = f"lower {learning_rate_setting(job)}"
     if train.weighted:
         lower += f" (with weighted, the gradient of a slow shard can count about {train.staleness + 1} times)"
     elif train.mode != "sync" and job.data.shards > 1 and train.local_learning_rate is None:
         lower += f" (in {train.mode} mode each of the {job.data.shards} shards makes an update of its own with it)"
+    if job.program is not None:
+        lower = f"scale the features, check the gradient's sign, or {lower}"
     return f"{error_feedback_advice(job)}{lower}{_standardize_advice(job)}"
 
 

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from paramserver.server.engine.barrier import Barrier
 from paramserver.server.engine.deadlines import Deadlines
+from paramserver.server.engine.health.result_warnings import ResultWarnings
 from paramserver.server.engine.leases import Leases
 from paramserver.server.engine.placement.sites import Sites
 from paramserver.server.engine.policies import Policy
@@ -57,6 +58,11 @@ class TrainingView(SupervisionView, Protocol):
     cause: Cause
     train_started: float
     names_workers: bool
+    warnings: ResultWarnings
+
+    @property
+    def loss(self) -> float:
+        """The loss of the result if it was scored, and otherwise that of the last step."""
 
     @property
     def is_scoring_result(self) -> bool:

@@ -319,9 +319,11 @@ class CommandRunner:
                 )
                 self._send(pb.FollowResponse(held=held))
             case Measure(update):
+                self._report_sample(update)
                 part, rows = partition.measure(update)
                 self._send(pb.FollowResponse(sums=pb.Sums(values=part.tobytes(), rows=rows)))
             case ev.Apply():
+                self._report_sample(effect)
                 if self.wal is not None:
                     self.wal.append(effect, 0.0, store)
                 store.apply(
@@ -340,6 +342,11 @@ class CommandRunner:
                 self._send(pb.FollowResponse(checked=pb.Checked(fault=partition.why_unusable())))
             case pb.Capture():
                 self._copy_for_readers(effect, store)
+
+    def _report_sample(self, update: ev.Apply) -> None:
+        if (sample := self.partition.sample(update, self.engine.total_steps)) is not None:
+            sampled = pb.Sampled(version=sample.version, gradient=sample.gradient, theta=sample.theta)
+            self._send(pb.FollowResponse(sampled=sampled))
 
     def _begin_snapshot(self, common: int | None) -> None:
         copying = start_snapshot(self.snapshot(), self.store, self.engine.ended, on_disk=False)

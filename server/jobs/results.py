@@ -9,6 +9,7 @@ from paramserver.server.controller import export
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.history import History
 from paramserver.server.controller.running_job import RunningJob
+from paramserver.server.engine.health.result_warnings import list_warnings
 from paramserver.server.jobs.followers import Followers
 from paramserver.server.partition.export import Captured
 from paramserver.server.partition.selection import check_selection, select_saved
@@ -59,6 +60,14 @@ def outcome_of(job: AnyJob) -> JobOutcome | None:
         return job.outcome
     engine = job.engine
     return JobOutcome(engine.phase, engine.reason, engine.failure, engine.cause) if engine.ended else None
+
+
+def warnings_of(job: AnyJob) -> list[str]:
+    """Return the warnings about a job's result."""
+    if isinstance(job, SavedResult):
+        return list_warnings(job.state.warnings, job.outcome.status, job.outcome.reason)
+    texts = job.engine.warnings.texts if isinstance(job, Controller) else {}
+    return list_warnings(texts, job.engine.phase, job.engine.reason)
 
 
 def statistics_of(job: AnyJob) -> tuple[pb.DatasetStats | None, Moments | None]:

@@ -14,6 +14,7 @@ from paramserver.server.partition import delivery
 from paramserver.server.partition.embeddings.memory import ADVICE
 from paramserver.server.partition.first_parameters import receive_parameters
 from paramserver.server.partition.intake import Admission, Received, open_slot, receive_rows
+from paramserver.server.partition.magnitudes import MagnitudeSampler
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
@@ -52,6 +53,9 @@ class Partition:
         self._scratch_folder: Path | None = None
         self._methods = methods
         self._sessions = sessions
+        # Other jobs always have a loss to judge by, and the trials of a line search may overshoot by any amount.
+        is_sampled = job.program is not None and not job.optimizer.uses_line_search
+        self._sampler = MagnitudeSampler(number) if is_sampled else None
 
     @property
     def has_tables(self) -> bool:
@@ -103,7 +107,12 @@ class Partition:
         self.store = outcome
         self.store.scratch_folder = self._scratch_folder
         return ev.Initialised(
-            session.name, initial.shard, initial.term, initial.divides_validation, initial.needs_all_rows
+            session.name,
+            initial.shard,
+            initial.term,
+            initial.divides_validation,
+            initial.needs_all_rows,
+            initial.init_sha256,
         )
 
     def hold(self, received: Received) -> None:
@@ -129,6 +138,11 @@ class Partition:
         """Return this partition's share of the squared norm of an update's gradient, see `Store.measure`."""
         assert self.store is not None
         return self.store.measure(update.gradients)
+
+    def sample(self, update: ev.Apply, total_steps: int) -> ev.Sampled | None:
+        """Return the magnitudes of an update if a sample is due. Call it before `measure`, which consumes the rows."""
+        assert self.store is not None
+        return None if self._sampler is None else self._sampler.sample(self.store, update, total_steps)
 
     def keep_best(self, keep: ev.Keep) -> None:
         """Keep a copy of θ, which has the best validation score so far."""

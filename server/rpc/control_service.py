@@ -20,7 +20,14 @@ from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.kinds import exit_status_of
 from paramserver.server.jobs.programs.program_jobs import ProgramJobs
 from paramserver.server.jobs.readers import Readers
-from paramserver.server.jobs.results import AnyJob, history_after, read_parameters, read_snapshots, statistics_of
+from paramserver.server.jobs.results import (
+    AnyJob,
+    history_after,
+    read_parameters,
+    read_snapshots,
+    statistics_of,
+    warnings_of,
+)
 from paramserver.server.partition.export import peek
 from paramserver.server.rpc.caller import (
     AbortOnError,
@@ -364,6 +371,7 @@ async def stream_parameters(
             is_program=controller.job.program is not None,
             dtype=dtype,
             version=captured.version,
+            warnings=warnings_of(controller),
         )
         tables = [await peek(table) for table in captured.tables]
         sizes = [first.to_proto(number)[0] for number, (first, _) in enumerate(tables)]

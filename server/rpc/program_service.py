@@ -34,12 +34,16 @@ class ProgramService(rpc.ProgramServiceServicer):
         async with AbortOnError(context):
             key = identity_of(context)
             record = self._programs.record_of(request.job_id, key)
-            state, reason, clocks, version = await run_to_completion(self._programs.progress(record.job_id, key))
+            if request.HasField("not_finite_at"):
+                await self._programs.note_not_finite(record.job_id, request.not_finite_at)
+            progress = await run_to_completion(self._programs.progress(record.job_id, key))
         return pb.PollProgramResponse(
-            state=to_enum(pb.JobState, state),
-            reason=reason,
-            version=version,
-            clocks={shard: clocks[shard] for shard in request.shards if shard < len(clocks)},
+            state=to_enum(pb.JobState, progress.state),
+            reason=progress.reason,
+            version=progress.version,
+            clocks={shard: progress.clocks[shard] for shard in request.shards if shard < len(progress.clocks)},
+            warnings=progress.warnings,
+            init_sha256=progress.init_sha256,
             rollback=self._programs.rollback_of(record.job_id),
         )
 

@@ -18,7 +18,7 @@ from paramserver.server.engine.health.waiting import reading_progress
 from paramserver.server.engine.leases import WorkerState
 from paramserver.server.jobs.job_list import with_progress
 from paramserver.server.jobs.job_manager import JobManager
-from paramserver.server.jobs.results import AnyJob, SavedResult, statistics_of
+from paramserver.server.jobs.results import AnyJob, SavedResult, statistics_of, warnings_of
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.v1 import paramserver_pb2 as pb
@@ -141,6 +141,7 @@ def describe_job(job: AnyJob, with_data: bool = True) -> pb.StatusResponse:
     """Return the status of a job and its workers, on a server or in the user's process."""
     reply = _describe_saved(job) if isinstance(job, SavedResult) else _describe_running(job)
     reply.job_id = job.job_id
+    reply.warnings.extend(warnings_of(job))
     reply.job_json = _without_arguments(job.job).to_json()
     if with_data:
         add_data(reply, job)
@@ -219,6 +220,7 @@ def _add_platforms(status: pb.StatusResponse, platforms: Sequence[Platform], job
 
 def _add_training(status: pb.StatusResponse, engine: Engine, history: History) -> None:
     """Add what only a training job has: epochs, scores, sites, and the reasons why its policy lets workers wait."""
+    status.has_exploded = engine.has_exploded
     status.steps_per_epoch = engine.steps_per_epoch
     status.total_epochs = engine.total_epochs
     if history.validations:

@@ -6,7 +6,8 @@ A worker pulls the parameters from a server, and pushes its gradient:
 
     with ps.connect("127.0.0.1:50051", "mine", init=init, workers=2, rank=rank, steps=300, learning_rate=0.1) as server:
         for step in server.steps():
-            server.push(gradient(server.pull(), step), samples=32)
+            loss, gradient = compute(server.pull(), step)
+            server.push(gradient, samples=32, loss=loss)
 
 Or name a model and its data, and paramserver runs the loop:
 

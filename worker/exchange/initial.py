@@ -45,6 +45,7 @@ async def send_initial(
     divides_validation: bool = False,
     needs_all_rows: bool = False,
     earlier: EarlierState = NO_EARLIER_STATE,
+    init_sha256: str = "",
 ) -> None:
     """Send the initial θ. `arrays` has its tensors, and the keys and rows of tables that do not start empty."""
     rows = {
@@ -62,6 +63,7 @@ async def send_initial(
         term=assignment.term,
         divides_validation=divides_validation,
         needs_all_rows=needs_all_rows,
+        init_sha256=init_sha256,
     )
     first, *others = zip(servers, partition_layouts(layout, job), counts.tolist(), strict=True)
     first_header = partial(

@@ -109,6 +109,9 @@ class PendingTensors:
         match report.WhichOneof("kind"):
             case "held":
                 self._on_held(remote, report.held)
+            case "sampled":
+                sample = report.sampled
+                self._feed(ev.Sampled(remote.partition, sample.version, sample.gradient, sample.theta))
             case "logged":
                 # There is no log while the servers roll back to an earlier version.
                 if wal is not None:

@@ -1,4 +1,4 @@
-"""The loss at the beginning of training, against which a job checks at its end whether it has diverged.
+"""The loss at the beginning of training, against which a job checks whether it has diverged.
 
 This module imports no grpc, no threading, no time and no random.
 """

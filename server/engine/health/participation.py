@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
-from paramserver.server.engine.placement.ranks import name_workers
+from paramserver.server.engine.placement.ranks import name_ranks
 from paramserver.server.engine.view import TrainingView
 from paramserver.wire.job.length import counts_updates
 
@@ -17,32 +17,41 @@ from paramserver.wire.job.length import counts_updates
 LONG_SHARE = 0.15
 MIN_STEPS, MAX_STEPS = 10, 1000
 
+#: The warning is withdrawn once all ranks have trained together for this many times as long.
+RECOVERY_FACTOR = 2
+
 #: A running job waits this long before it warns of a rank that has not pushed, or of a lack of gradients.
 PATIENCE_S = 10.0
 
 
 class Participation:
-    """The warnings of one job. Each is given once, and again after a restart of the server."""
+    """Keeps the warnings "trained_alone" and "never_pushed" of one job up to date, from `step` on."""
 
-    def __init__(self, now: float) -> None:
+    def __init__(self, now: float, step: int = 0) -> None:
         #: The time of the last update.
         self.updated_at = now
+        #: The last step at which some ranks trained alone.
+        self._alone_at_step = step
+        #: The notices that were given. They are about the job's speed, and not about its result.
         self._given: set[str] = set()
 
     def after_step(self, engine: TrainingView, effects: list[Effect]) -> None:
         """Warn if the other ranks have trained for a long time without one that has data."""
         self._check_absence(engine, min(LONG_SHARE * engine.total_steps, MAX_STEPS), effects)
+        if "never_pushed" in engine.warnings:
+            _check_missing_ranks(engine, effects)
 
     def at_end(self, engine: TrainingView, effects: list[Effect]) -> None:
         """Like `after_step`, for a job that may have ended long before its last step."""
         self._check_absence(engine, LONG_SHARE * engine.step, effects)
+        _check_missing_ranks(engine, effects)
 
     def on_tick(self, engine: TrainingView, effects: list[Effect], now: float) -> None:
         """Warn of ranks that have not pushed yet, and of a job that cannot reach `train.updates`."""
         if not _applies(engine) or now < engine.train_started + PATIENCE_S:
             return
         if engine.version >= MIN_STEPS * len(engine.clocks):
-            self._warn_once("never", explain_missing_ranks(engine), effects)
+            _check_missing_ranks(engine, effects)
         present = [shard for shard, state in enumerate(engine.leases.shards) if state.holder is not None]
         are_empty = present and all(engine.clocks[each] and not engine.leases.shards[each].samples for each in present)
         if engine.job.train.updates and are_empty and now >= self.updated_at + PATIENCE_S:
@@ -53,16 +62,18 @@ class Participation:
             self._warn_once("empty", text, effects)
 
     def _check_absence(self, engine: TrainingView, steps: float, effects: list[Effect]) -> None:
-        if not _applies(engine) or "alone" in self._given:
+        if not _applies(engine):
             return
-        newest_first = sorted(enumerate(engine.leases.shards), key=lambda each: -each[1].last_version)
-        for later_ranks, (rank, shard) in enumerate(newest_first):
-            missed = engine.version - shard.last_version
-            # Weights make up for a rank that is only slow.
-            is_missed = shard.samples and not (engine.job.train.weighted and shard.holder)
-            if later_ranks and is_missed and missed >= later_ranks * max(MIN_STEPS, steps):
-                self._warn_once("alone", _explain_absence(engine, rank, missed), effects)
-                return
+        steps = max(MIN_STEPS, steps)
+        rank = _absent_rank(engine, steps)
+        if rank is None:
+            if engine.step >= self._alone_at_step + RECOVERY_FACTOR * steps:
+                engine.warnings.withdraw("trained_alone")
+        elif _has_ranks(engine):
+            self._alone_at_step = engine.step
+            engine.warnings.add("trained_alone", _explain_absence(engine, rank), effects)
+        else:
+            self._warn_once("alone", _explain_absence(engine, rank), effects)
 
     def _warn_once(self, topic: str, text: str, effects: list[Effect]) -> None:
         if text and topic not in self._given:
@@ -70,15 +81,35 @@ class Participation:
             effects.append(ev.Warn(text))
 
 
-def explain_missing_ranks(engine: TrainingView) -> str:
-    """Return a warning if θ has had updates, but some ranks have never pushed; otherwise an empty string."""
-    missing = [rank for rank, clock in enumerate(engine.clocks) if not clock]
-    if not (_applies(engine) and _has_ranks(engine) and engine.version and missing):
-        return ""
-    verb, data = ("has", "its") if len(missing) == 1 else ("have", "their")
-    remedy = "" if engine.job.train.weighted else ". To make the others wait, use sync, or updates with weighted=True"
-    names = name_workers(engine.job, engine.leases, missing)
-    return f"{names} {verb} never pushed, so θ has learnt nothing from {data} data{remedy}"
+def _absent_rank(engine: TrainingView, steps: float) -> int | None:
+    """Return a rank with data without which the others have taken this many steps; None if there is none."""
+    newest_first = sorted(enumerate(engine.leases.shards), key=lambda each: -each[1].last_version)
+    for later_ranks, (rank, shard) in enumerate(newest_first):
+        # Weights make up for a rank that is only slow.
+        is_missed = shard.samples and not (engine.job.train.weighted and shard.holder)
+        if later_ranks and is_missed and engine.version - shard.last_version >= later_ranks * steps:
+            return rank
+    return None
+
+
+def _check_missing_ranks(engine: TrainingView, effects: list[Effect]) -> None:
+    """Warn if θ has had updates, but no push of some ranks has counted."""
+    engine.warnings.withdraw("never_pushed")
+    if not (_has_ranks(engine) and engine.version):
+        return
+    if engine.policy.has_rounds:
+        # A round that closes without a rank advances that rank's clock too.
+        missing = [rank for rank, shard in enumerate(engine.leases.shards) if not shard.last_version]
+        pushed, remedy = "pushed in time", ". To make the others wait, leave out backup_workers"
+    else:
+        missing = [rank for rank, clock in enumerate(engine.clocks) if not clock]
+        pushed, remedy = "pushed", ""
+        if _applies(engine) and not engine.job.train.weighted:
+            remedy = ". To make the others wait, use sync, or updates with weighted=True"
+    if missing:
+        verb, data = ("has", "its") if len(missing) == 1 else ("have", "their")
+        text = f"{name_ranks(missing)} {verb} never {pushed}, so θ has learnt nothing from {data} data{remedy}"
+        engine.warnings.add("never_pushed", text, effects)
 
 
 def _applies(engine: TrainingView) -> bool:
@@ -89,14 +120,17 @@ def _has_ranks(engine: TrainingView) -> bool:
     return engine.job.program is not None and engine.job.program.has_ranks
 
 
-def _explain_absence(engine: TrainingView, rank: int, missed: int) -> str:
-    """Return the warning about a rank that has made none of the last `missed` updates; empty if that is harmless."""
+def _explain_absence(engine: TrainingView, rank: int) -> str:
+    """Return the warning about a rank that has not pushed for a long time; empty if that is harmless."""
+    absence = (
+        f"rank {rank} has missed at least {engine.version - engine.leases.shards[rank].last_version} updates in a row"
+    )
     drift = "If the ranks have different data, θ drifts towards the data of those that push last"
     instead = f"updates={engine.total_steps * len(engine.clocks)} instead of steps"
     if counts_updates(engine.job) or engine.clocks[rank] < engine.total_steps:
         if not _has_ranks(engine):
             return ""
-        text = f"rank {rank} has made none of the last {missed} updates, so the others train alone. {drift}"
+        text = f"{absence}, so the others train alone. {drift}"
         if engine.job.train.weighted:
             return f"{text}. Start rank {rank} again"
         without_steps = "" if counts_updates(engine.job) else f" and {instead}"
@@ -106,6 +140,6 @@ def _explain_absence(engine: TrainingView, rank: int, missed: int) -> str:
         return f"a slow worker trains alone, while others have no steps left. To share the work, give {instead}"
     others = "alone" if len(engine.clocks) - engine.clocks.count(engine.total_steps) == 1 else "almost alone"
     return (
-        f"rank {slowest} trains {others}: rank {rank} has made none of the last {missed} updates. {drift}. "
+        f"rank {slowest} trains {others}: {absence}. {drift}. "
         f'To prevent that, pass weighted=True and {instead}, or use mode="sync"'
     )

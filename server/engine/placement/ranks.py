@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from paramserver.server.engine.leases import Leases, WorkerState
 from paramserver.v1.paramserver_pb2 import Wait
-from paramserver.wire.job.program import ranks_may_leave
+from paramserver.wire.job.program import ranks_may_leave, takes_any_init
 from paramserver.wire.job.schema import Job
 
 _MAX_NAMES_LISTED = 8
@@ -18,10 +18,9 @@ _MAX_NAMES_LISTED = 8
 def initialising_shard(job: Job, leases: Leases, worker: WorkerState) -> int | None:
     """Return the shard for which a worker sends the first θ now; None if it does not.
 
-    That is shard 0, so that the result does not depend on who comes first. But a program that can train without
-    rank 0 should not have to wait for it.
+    That is shard 0, so that the result does not depend on who comes first; but see `takes_any_init`.
     """
-    if job.program is None or (job.train.mode == "sync" and not job.train.backup_workers):
+    if not takes_any_init(job):
         return 0 if 0 in worker.shards else None
     if any(shard.busy for shard in leases.shards):
         return None
@@ -53,7 +52,15 @@ def name_workers(job: Job, leases: Leases, shards: Sequence[int]) -> str:
             names.append(f"rank {shard} ({'computing' if holder else 'not connected'})")
         else:
             names.append(f"worker {holder} (computing)" if holder else "a worker to connect")
-    names = list(dict.fromkeys(names))
+    return _join_names([*dict.fromkeys(names)])
+
+
+def name_ranks(ranks: Sequence[int]) -> str:
+    """Name some ranks, as in "rank 1, rank 2"."""
+    return _join_names([f"rank {rank}" for rank in ranks])
+
+
+def _join_names(names: list[str]) -> str:
     if len(names) > _MAX_NAMES_LISTED:
         names[_MAX_NAMES_LISTED:] = [f"and {len(names) - _MAX_NAMES_LISTED} more"]
     return ", ".join(names)

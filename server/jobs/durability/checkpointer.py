@@ -13,6 +13,7 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.remote.remote_partition import Answer, RemotePartition
 from paramserver.server.controller.running_job import RunningJob, has_valid_state
 from paramserver.server.engine import events as ev
+from paramserver.server.engine.engine import Engine
 from paramserver.server.storage.snapshot import call_now
 from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
@@ -271,10 +272,12 @@ class Checkpointer:
             self._log_needs_another = True
 
     @property
-    def _state(self) -> tuple[int, int, str, Job]:
+    def _state(self) -> tuple[int, int, str, object, Job]:
         engine = self._controller.engine
+        # An overflow is reported after the last update.
+        warnings = ([*engine.warnings.texts], engine.has_exploded) if isinstance(engine, Engine) else None
         # A push without examples finishes a step, but makes no new version.
-        return engine.version, sum(engine.clocks), engine.phase, self._controller.job
+        return engine.version, sum(engine.clocks), engine.phase, warnings, self._controller.job
 
     @property
     def _has_parameters(self) -> bool:

@@ -10,11 +10,15 @@ from typing import NamedTuple
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.running_job import RunningJob
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.placement import ranks
+from paramserver.server.engine.placement.start_barrier import START_TIMEOUT_S
 from paramserver.server.jobs.job_list import Caller, log_event
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.results import applied_state
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
+from paramserver.snapshots.engine_state import EngineState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost, NotAllowed, NotReady, RequestError, did_you_mean
 from paramserver.wire.job.identity import why_cannot_continue
@@ -34,6 +38,8 @@ class ProgramProgress(NamedTuple):
     reason: str
     clocks: tuple[int, ...] = ()
     version: int | None = None
+    warnings: tuple[str, ...] = ()
+    init_sha256: str = ""
 
 
 class ProgramJobs:
@@ -55,7 +61,7 @@ class ProgramJobs:
         """Create, join or extend the job with a name, and return its id and its settings. Without `job`, only join.
 
         Raises:
-            RequestError: if the job is invalid, differs from the one with this name, or has ended.
+            RequestError: if the job is invalid, differs from the one with this name, has ended or has exploded.
             NotReady: if somebody else has to create or extend it first.
             Busy, StateError, Unreachable: as `JobQueue.submit`.
         """
@@ -69,6 +75,8 @@ class ProgramJobs:
                 return await self._create(name, job, caller)
             record = self.record_of(name, caller.key)
             saved = await self._settings_of(record)
+            if not finished_ok:
+                await self._check_not_exploded(record)
             if job is not None:
                 job = _keeping_snapshots(saved, _keeping_versions(saved, job))
             if job is not None and job != saved and self._should_continue_as(record, saved, job, caller):
@@ -116,6 +124,19 @@ class ProgramJobs:
         job_id = uuid.uuid4().hex[:12]
         await self._jobs.queue.submit(job_id, job, caller, name)
         return job_id, job
+
+    async def _check_not_exploded(self, record: JobRecord) -> None:
+        """Refuse to continue from a θ that has diverged far, unless other workers are still training it."""
+        if self._running_job(record.job_id) and self._jobs.programs.has_active_workers(record.job_id):
+            return
+        state = None
+        with suppress(JobFailed, NotReady):
+            state = applied_state(await self._jobs.find(record.job_id))
+        if state is not None and state.has_exploded:
+            raise RequestError(
+                f"job {record.name} cannot continue from its saved θ, because {state.warnings.get('diverged')}. "
+                f"{_NEW_NAME_ADVICE}. To use this θ anyway, pass finished_ok=True"
+            )
 
     def _should_continue_as(self, record: JobRecord, saved: Job, job: Job, caller: Caller) -> bool:
         """Return whether the settings of `job` replace the saved ones. If not, the caller joins the job as it is.
@@ -248,15 +269,25 @@ class ProgramJobs:
             if jobs.persistence.saver is not None and jobs.persistence.saver.disk_error and not is_failed:
                 return ProgramProgress("train", f"the server to save the result: {jobs.persistence.saver.disk_error}")
         if (controller := self.running(job_id)) is not None:
-            return ProgramProgress(controller.phase, _describe_wait(controller), tuple(controller.engine.clocks))
+            engine = controller.engine
+            progress = ProgramProgress(controller.phase, _describe_wait(controller), tuple(engine.clocks))
+            return progress._replace(
+                warnings=tuple(engine.warnings.texts.values()), init_sha256=_init_to_compare(engine)
+            )
         if (end := self._end_of(job_id)) is None:
             return ProgramProgress("waiting", self._describe_running_job(key))
         with suppress(JobFailed):
             if (state := applied_state(await jobs.find(job_id))) is not None:
-                return ProgramProgress(
-                    end.status, end.reason, tuple(each.clock for each in state.shards), state.version
-                )
+                clocks = tuple(each.clock for each in state.shards)
+                warnings = tuple(state.warnings.values())
+                return ProgramProgress(end.status, end.reason, clocks, state.version, warnings, _init_to_compare(state))
         return ProgramProgress(end.status, end.reason)
+
+    async def note_not_finite(self, job_id: str, theta: float) -> None:
+        """Tell a running job of a value that is not finite; see `PollProgramRequest.not_finite_at`."""
+        if (controller := self.running(job_id)) is not None:
+            controller.feed(ev.NotFiniteSeen(theta))
+            await controller.inbox.until_handled()
 
     def _describe_running_job(self, key: KeyIdentity) -> str:
         controller = self._running_job(self._jobs.job_list.current_id)
@@ -308,10 +339,17 @@ def _unit(job: Job) -> str:
     return "steps" if job.train.updates is None else "updates"
 
 
+def _init_to_compare(job: Engine | EngineState) -> str:
+    """Return the hash of the first θ; empty once rank 0 has pushed, because its `init` no longer matters then."""
+    return "" if job.shards[0].last_version else job.init_sha256
+
+
 def _describe_wait(controller: Controller) -> str:
     engine = controller.engine
     if controller.wal is not None and controller.wal.error:
         return f"the server's disk: {controller.wal.error}"
     # If no shard is late, the caller has no rank, and waits because other workers have all of them.
     late = ranks.name_workers(controller.job, engine.leases, engine.late_shards() or range(len(engine.shards)))
+    if engine.waits_for_ranks:
+        return f"{late}. Training begins when all ranks have connected, or after {START_TIMEOUT_S:g} s"
     return late if engine.phase == "train" else f"the first θ from {late}"

@@ -171,6 +171,10 @@ class TableStore:
         if not keeps_gradients:
             self._held.clear()
 
+    def held_rows(self, shard: int) -> list[tuple[Array, Array]]:
+        """For each table, return the rows that a shard has pushed gradients for, and these; both (n, dim)."""
+        return [(self._rows[number].read(keys), values) for number, (keys, values) in self._held[shard].items()]
+
     def sum_up(self, headers: Sequence[GradientHeader]) -> list[float]:
         """Sum the gradients of the next `apply`.
 

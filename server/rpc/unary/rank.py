@@ -14,7 +14,7 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.ownership import KeyIdentity
-from paramserver.wire.tensors.layout import Array, Layout
+from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
 
 
 class UnaryRank:
@@ -68,6 +68,7 @@ class UnaryRank:
         """Send the first θ, if it is this rank's turn. Then leave, because the caller may only be creating the job."""
         if self.ask_for_work():
             initial = pb.Initial(shard=self._rank, term=self._shard.term, tensors=layout.to_proto())
+            initial.init_sha256 = theta_sha256(layout.views(theta))
             self._jobs.on_message(self.session, pb.TrainRequest(initial=initial), theta.data.cast("B"))
         self._jobs.leave(self.session, "it has created the job")
 

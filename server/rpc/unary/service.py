@@ -12,7 +12,7 @@ from paramserver.server.engine.events import Grant
 from paramserver.server.jobs.job_list import Caller
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.programs.program_jobs import ProgramJobs
-from paramserver.server.jobs.results import outcome_of, read_parameters
+from paramserver.server.jobs.results import outcome_of, read_parameters, warnings_of
 from paramserver.server.rpc.caller import AbortOnError, Context, caller_address, identity_of, run_to_completion
 from paramserver.server.rpc.unary import messages
 from paramserver.server.rpc.unary.rank import UnaryRank
@@ -20,8 +20,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import pull_push_pb2 as api
 from paramserver.v1.pull_push_pb2_grpc import ParameterServiceServicer
 from paramserver.wire.errors import JobFailed, RequestError, StateError, Unreachable
-from paramserver.wire.job.program import layout_of, why_invalid_push
-from paramserver.wire.tensors.layout import Array, Layout
+from paramserver.wire.job.program import explain_ignored_init, layout_of, why_invalid_push
+from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
 
 SERVICE = "paramserver.pullpush.v1.ParameterService"
 
@@ -58,6 +58,8 @@ class ParameterService(ParameterServiceServicer):
                     raise JobFailed(controller.engine.reason)
             # Wait until the initial θ is saved, because nobody would resend it after a crash.
             await self._jobs.persistence.until_idle()
+        if request.rank == 0 and controller is not None and _ignores_init(controller, layout.views(theta)):
+            return api.CreateResponse(warning=explain_ignored_init(job))
         return api.CreateResponse()
 
     async def Pull(self, request: api.PullRequest, context: Context) -> api.PullResponse:
@@ -104,6 +106,7 @@ class ParameterService(ParameterServiceServicer):
             return None
         response = messages.to_response(store.theta, store.layout, store.version, request.as_bytes)
         response.step = controller.engine.clocks[request.rank]
+        response.warnings.extend(warnings_of(controller))
         rank.session.sent += store.theta.nbytes
         self._jobs.totals.bytes_sent += store.theta.nbytes
         return response
@@ -132,6 +135,7 @@ class ParameterService(ParameterServiceServicer):
         captured = await read_parameters(job)
         theta = np.frombuffer(b"".join([piece async for piece in captured.theta]), layout.dtype)
         response = messages.to_response(theta, layout, captured.version, as_bytes)
+        response.warnings.extend(warnings_of(job))
         if outcome is not None:
             response.ended = True
             response.reason = outcome.reason
@@ -160,6 +164,12 @@ class ParameterService(ParameterServiceServicer):
         finally:
             for wait in waits:
                 wait.cancel()
+
+
+def _ignores_init(controller: Controller, init: dict[str, Array]) -> bool:
+    """Return whether rank 0 has yet to push, and the job began with another θ than its `init`."""
+    engine = controller.engine
+    return not engine.shards[0].last_version and engine.init_sha256 not in ("", theta_sha256(init))
 
 
 def _checked_push(request: api.PushRequest, controller: Controller, layout: Layout) -> tuple[pb.Push, Array]:

@@ -15,6 +15,9 @@ from paramserver.wire.errors import NotReady
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server
 
+#: The warnings that any call has logged, so that a program which reads in a loop sees each of them once.
+_seen_warnings: set[tuple[str, str]] = set()
+
 
 def read(
     address: Server | None = None,
@@ -25,7 +28,8 @@ def read(
 ) -> dict[str, Array]:
     """Return the current parameters of a job, during training or after it.
 
-    All values belong to one version of θ. To read repeatedly, or to get that version, use `Client.pull`.
+    All values belong to one version of θ. To read repeatedly, or to get that version, use `Client.pull`. If the job
+    has failed or has other warnings about its result, each is logged once.
 
     Example:
         >>> import paramserver as ps
@@ -59,6 +63,7 @@ def read(
     deadline = time.monotonic() + timeout_s
     with Client(chosen_address(address), timeout_s) as client:
         client.absent_s = timeout_s
+        client._seen_warnings = _seen_warnings
         while True:
             try:
                 return client.pull(name, rows=rows)[0]

@@ -69,6 +69,9 @@ def launch(
         int, typer.Option(min=1, metavar="N", help="Scripts, programs: threads per process. Affects rounding.")
     ] = 1,
     continue_from: Annotated[str, _option("ID", "Scripts: continue from this earlier run, although it differs.")] = "",
+    diverged_ok: Annotated[
+        bool, typer.Option("--diverged-ok", help="Programs: continue a run although its θ has exploded.")
+    ] = False,
     hang_limit: Annotated[
         float, _option("S", "Scripts: restart a process that hangs this long.", "1800, in a loop")
     ] = 0,
@@ -111,6 +114,7 @@ def launch(
         _refuse({"--server": server}, "is not for a program: for a running server, start each rank with `python`")
     else:
         _refuse(job_file_options, "is not for a script")
+    _refuse({"--diverged-ok": diverged_ok and not program}, "needs --program")
     if server:
         _refuse({"--listen": listen, "--hosts": hosts, "--server-per-machine": server_per_machine}, "excludes --server")
         if processes and is_job_file:
@@ -155,7 +159,7 @@ def launch(
         job = script_job(file, arguments, module=module, shards=shards, **settings)
         try:
             if program:
-                launch_program(plan, job, partial(_print_how_to_follow, plan))
+                launch_program(plan, job, partial(_print_how_to_follow, plan), diverged_ok)
             elif server:
                 submit_script(plan, job, server, bool(processes), detach)
             else:

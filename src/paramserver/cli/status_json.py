@@ -25,7 +25,8 @@ def summary(status: Status) -> dict[str, Any]:
     `cause` is `reason` in one word, and `refusals` names the workers that have another version of the protocol.
     `fallbacks` says which connections are slower than they could be, and what helps. `memory_bytes` is the memory of
     the server's process, and `free_memory_bytes` how much more its machine or container allows. With
-    `is_loss_recent`, `loss` comes from the last pushes, and is not that of the parameters.
+    `is_loss_recent`, `loss` comes from the last pushes, and is not that of the parameters. `warnings` says why
+    the result may be poor.
 
     A worker's `activity` is "computes" (`work` says what, such as "step 7"), "waits" (`waits_for` lists the workers it
     waits for, the slowest first) or "finished" (all its steps are done). `activity_s` says for how long.
@@ -43,6 +44,7 @@ def summary(status: Status) -> dict[str, Any]:
         "state": status.state,
         "cause": status.cause or None,
         "reason": status.reason,
+        "warnings": [*status.warnings],
         "mode": view.mode or None,
         "version": status.version,
         "step": view.step,

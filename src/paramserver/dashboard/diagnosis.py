@@ -16,6 +16,7 @@ from paramserver.client.progress.view import Row
 from paramserver.client.progress.words import format_count, format_names, format_number, time_span
 from paramserver.dashboard.overview import Overview
 from paramserver.server.engine.times import STRAGGLER_WAIT_GAP
+from paramserver.wire.job.states import DIVERGED
 
 #: A worker counts as slow only if a gradient takes it this many times as long as the others.
 SLOW_FACTOR = 2.0
@@ -60,7 +61,7 @@ def diagnose(view: Overview) -> list[Finding]:
         return [Finding("note", "The server does not know this job", remedy="Choose one from the list of jobs.")]
     if view.status.state == "waiting":
         return [Finding("note", "The job is waiting for its turn", _sentence(view.status.reason))]
-    findings = [*_failure(view), *_disk_errors(view), *_missing_servers(view)]
+    findings = [*_failure(view), *_result_warnings(view), *_disk_errors(view), *_missing_servers(view)]
     if view.status.job_id and view.status.state not in FINAL_STATES:
         findings += [
             *(_missing_ranks(view) if view.is_program else _no_workers(view)),
@@ -88,6 +89,14 @@ def _failure(view: Overview) -> Iterator[Finding]:
         yield Finding("fault", "The loss has diverged, and the job has failed", _sentence(status.reason), remedy)
     elif status.state == "failed":
         yield Finding("fault", "The job has failed", _sentence(status.reason))
+
+
+def _result_warnings(view: Overview) -> Iterator[Finding]:
+    for text in () if view.status.state == "failed" else view.status.warnings:
+        if text.startswith(DIVERGED):
+            yield Finding("fault", "Training has diverged", _sentence(text), f"Then {_how_to_start_over(view)}.")
+        else:
+            yield Finding("warning", "The result may be poor", _sentence(text))
 
 
 def _how_to_start_over(view: Overview) -> str:
@@ -154,7 +163,9 @@ def _missing_ranks(view: Overview) -> Iterator[Finding]:
 
 
 def _divergence(view: Overview) -> Iterator[Finding]:
-    if (rise := loss_rise(view.timeline.losses)) is not None:
+    """Report a rising loss that the server does not warn of yet."""
+    is_known = any(text.startswith(DIVERGED) for text in view.status.warnings)
+    if not is_known and (rise := loss_rise(view.timeline.losses)) is not None:
         evidence = (
             f"It has risen from {format_number(rise[0], 3)} to {format_number(rise[1], 3)}, "
             "so the model is getting worse."

@@ -317,4 +317,4 @@ def _check_finite(name: str, values: Array, scaled: Array) -> None:
         return
     wrong = values[~np.isfinite(values)]
     fault = f"holds {wrong[0]}" if wrong.size else "overflows when it is multiplied by samples"
-    raise NotFinite(f"gradient {name!r} {fault}, so it was not pushed: check the data, or lower learning_rate")
+    raise NotFinite(f"gradient {name!r} {fault}")

@@ -106,9 +106,11 @@ class Calls:
         response = self.retry(lambda: self._call(lambda: self._stub.OpenProgram(request)), NotReady)
         return response.job_id, Job.from_json(response.job_json)
 
-    def poll(self, job_id: str, shards: Iterable[int] = ()) -> pb.PollProgramResponse | None:
+    def poll(
+        self, job_id: str, shards: Iterable[int] = (), not_finite_at: float | None = None
+    ) -> pb.PollProgramResponse | None:
         """Return the state of a job and the clocks of some shards; None if the server does not answer this one call."""
-        request = pb.PollProgramRequest(job_id=job_id, shards=shards)
+        request = pb.PollProgramRequest(job_id=job_id, shards=shards, not_finite_at=not_finite_at)
         try:
             response: pb.PollProgramResponse = self._stub.PollProgram(request)
         except grpc.RpcError as failure:

@@ -28,11 +28,19 @@ from paramserver.pull_push.forks import allow_forks
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, RequestError
-from paramserver.wire.job.program import key_that_drops_pushes, layout_of, program_job, settings_of, tables_of
+from paramserver.wire.job.program import (
+    key_that_drops_pushes,
+    layout_of,
+    program_job,
+    settings_of,
+    tables_of,
+    takes_any_init,
+)
 from paramserver.wire.job.schema import KEYS, Job
 from paramserver.wire.job.setting import OPERATION
 from paramserver.wire.limits import MAX_ENTRIES
 from paramserver.wire.tensors.embeddings import Table
+from paramserver.wire.tensors.layout import Array, theta_sha256
 from paramserver.wire.transport.address import Server
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.options import new_name
@@ -71,7 +79,8 @@ def connect(
         ...     init = {"w": np.zeros(2)}
         ...     with ps.connect(cluster.address, "mean", init=init, workers=1, rank=0, steps=100) as server:
         ...         for step in server.steps():
-        ...             server.push({"w": server.pull()["w"] - [1, 2]})
+        ...             error = server.pull()["w"] - [1, 2]
+        ...             server.push({"w": error}, loss=error @ error / 2)
         ...     ps.read(cluster.address, "mean")["w"].round(3)
         array([1., 2.])
 
@@ -82,23 +91,25 @@ def connect(
         rank: from 0 to `workers` − 1, if each worker has its own data. None if workers are interchangeable.
         workers: the number of ranks. With `rank=None`, the maximum number that compute at the same time.
         init: the first θ, as arrays of any shapes by name, all float32 or all float64, or PyTorch's
-            `named_parameters()`. In mode sync, the values of rank 0 count; otherwise, the first to arrive. `t.keys`,
-            int64 of shape (n,), and `t.rows`, shape (n, dim), are the first rows of a table `t`. With `t.versions` from
-            `read`, the rows keep their ages. The optimizer always starts afresh.
+            `named_parameters()`. In mode sync without backup workers, the values of rank 0 count; otherwise, the first
+            to arrive. `t.keys`, int64 of shape (n,), and `t.rows`, shape (n, dim), are the first rows of a table `t`.
+            With `t.versions` from `read`, the rows keep their ages. The optimizer always starts afresh.
         tables: embedding tables by name, whose rows are pulled and pushed by key.
         steps: the number of steps of each rank. Without it and `updates`, the job runs until it is stopped. A higher
             number extends a job.
         updates: in mode async, instead of `steps`: the number of updates from all workers together. Nobody waits for a
             slow worker. If the ranks have different data, add `weighted=True`; see docs/pull-push.md#sync-and-async.
-        finished_ok: accept a job that is done or stopped; the loop then takes no step. For automatic restarts.
-            It is always true under `paramserver launch`.
+            A new job waits up to a minute for all ranks to connect.
+        finished_ok: accept a job that is done or stopped; the loop then takes no step. Also continue a job whose θ
+            has exploded. For automatic restarts. It is always true under `paramserver launch`.
         repeat: whether the loop can take a step again. If False, it raises `RolledBack` when a crash of a server has
             undone steps, and `push` waits for the server's answer, so that a clean restart repeats none. Needs a rank.
         timeout_s: how long to wait for a server that does not answer, or for somebody else to create the job.
         **settings: keys of a job, such as `learning_rate`, `optimizer` and `mode`; see docs/programs.md#settings.
 
     Raises:
-        RequestError: if an argument is invalid or differs from the job's, the rank is taken, or the job has ended.
+        RequestError: if an argument is invalid or differs from the job's, the rank is taken, the job has ended,
+            or its θ has exploded; see docs/programs.md#warnings.
         Unreachable: if no server answers within `timeout_s`.
     """
     check_may_start("connect()")
@@ -133,7 +144,8 @@ def connect(
             job = program_job(shapes, tables, workers, rank is not None, settings, len(calls.addresses))
             job_id, job = _open(calls, name, job, finished_ok)
             initial_theta = dict(sorted(dense.items())) | rows
-        session = SessionThread(address, job, _identity(job_id, job, rank, repeat), initial_theta, timeout_s)
+        identity = _identity(job_id, job, rank, repeat, initial_theta)
+        session = SessionThread(address, job, identity, initial_theta, timeout_s)
         on_error.callback(session.close)
         connection = Connection(calls, session, name, job_id, job, rank, dense, repeat)
         on_error.pop_all()
@@ -187,7 +199,9 @@ def _join_by_name(
     return job_id, job
 
 
-def _identity(job_id: str, job: Job, rank: int | None, repeat: bool) -> WorkerIdentity:
+def _identity(
+    job_id: str, job: Job, rank: int | None, repeat: bool, init: Mapping[str, Array] | None
+) -> WorkerIdentity:
     # Skip acknowledgements in sync mode, where the next step already confirms a push.
     acknowledge = job.train.mode != "sync"
     if rank is None:
@@ -195,7 +209,10 @@ def _identity(job_id: str, job: Job, rank: int | None, repeat: bool) -> WorkerId
     # Add a random suffix: followers identify workers by name, so a second process with this rank would otherwise
     # replace the first.
     name = f"rank-{rank}-{secrets.token_hex(3)}"
-    return WorkerIdentity(name, (rank,), acknowledge=acknowledge, program=job_id, cannot_repeat=not repeat)
+    init_sha256 = theta_sha256(init) if init is not None and (rank == 0 or takes_any_init(job)) else ""
+    return WorkerIdentity(
+        name, (rank,), acknowledge=acknowledge, program=job_id, cannot_repeat=not repeat, init_sha256=init_sha256
+    )
 
 
 def _dtype_name(dtype: Any) -> str:

@@ -24,10 +24,11 @@ from paramserver.pull_push.calls import Calls
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.pull_push.step_source import StepSource, is_same_step
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError, RolledBack
-from paramserver.wire.job.program import layout_of, ranks_may_leave, tables_of, why_invalid_push
+from paramserver.wire.errors import JobFailed, NotFinite, NotReady, ParamserverError, RequestError, RolledBack
+from paramserver.wire.job.program import explain_ignored_init, layout_of, ranks_may_leave, tables_of, why_invalid_push
 from paramserver.wire.job.schema import Job
-from paramserver.wire.tensors.layout import Array
+from paramserver.wire.job.states import DIVERGED
+from paramserver.wire.tensors.layout import Array, magnitude
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
 from paramserver.worker.program_session import Push, Step
 
@@ -69,10 +70,13 @@ class Connection:
         self._tables = tables_of(job)
         #: The names of the dense tensors, in the order in which the program has given them.
         self._tensor_order = [tensor.name for tensor in layout_of(job).tensors] if init is None else list(init)
-        self._init = init
+        #: The hash of rank 0's `init`; empty for other workers.
+        self._init_sha256 = session.identity.init_sha256 if rank == 0 else ""
         self._may_repeat = may_repeat
         #: The keys of the last pull from each table. A push usually has the same ones.
         self._pulled_keys: dict[str, DistinctKeys] = {}
+        #: The rows of the last pull from each table.
+        self._pulled_rows: dict[str, Array] = {}
         label = f"job {name}" if rank is None else f"job {name}, rank {rank}"
         self._source = StepSource(calls, session, job_id, job, label, self._step_number, may_repeat)
         #: The step that has arrived and is not pushed yet.
@@ -91,6 +95,11 @@ class Connection:
     def reason(self) -> str:
         """Why the job has ended, such as "all 300 steps are complete"; empty until it has."""
         return "" if self._source.end is None else self._source.end.reason
+
+    @property
+    def warnings(self) -> list[str]:
+        """Why the result may be poor, such as a divergence; empty until the job has ended. They are also logged."""
+        return [] if self._source.end is None else [*self._source.end.warnings]
 
     def steps(self) -> Iterator[int]:
         """Yield the number of each step that the server asks for, until the job has ended and its result is saved.
@@ -120,27 +129,24 @@ class Connection:
     def _begin_loop(self) -> None:
         step = self._current_step()
         self._has_looped = True
+        self._warn_of_ignored_init()
         if step is None:
             return
         if step.assignment.step or (step.version and not self._has_rank):
             number = self._step_number(step.assignment)
             verb = "continuing" if self._has_rank else "joining the run"
             self._source.warn(f"{verb} at step {number}. To start a new run instead, choose another name")
-        elif self._has_different_init(step):
-            self._source.warn("init is ignored, because the job already has other values. To use it, choose a new name")
         if not step.is_in_round:
             # Request the step again with a fresh θ: its θ may have gone stale while the program loaded its data.
             self._source.give_back(step)
             self._step = None
 
-    def _has_different_init(self, step: Step) -> bool:
-        """Return whether rank 0's `init` differs from the job's initial θ, as when a crashed program was edited."""
-        if self.rank != 0 or self._init is None or step.version or self._job.wire.pull != "full":
-            return False
-        if self._job.data.shards > 1 and (step.job.train.mode != "sync" or step.job.train.backup_workers):
-            # A difference is expected here, because another rank's `init` may have arrived first.
-            return False
-        return not all(np.array_equal(values, step.theta[name]) for name, values in self._init.items())
+    def _warn_of_ignored_init(self) -> None:
+        """Warn rank 0 if the job began with another θ: that of another rank, or of the program before an edit."""
+        if self._init_sha256:
+            progress = self._source.end or self._calls.poll_with_retries(self._job_id, ())
+            if progress.init_sha256 not in ("", self._init_sha256):
+                self._source.warn(explain_ignored_init(self._job))
 
     def pull(self, rows: Mapping[str, ArrayLike] | None = None) -> dict[str, Array]:
         """Return a copy of θ: in mode sync that of the step, and otherwise the current one.
@@ -165,7 +171,9 @@ class Connection:
         wanted = parse_row_keys(rows)
         check_names("table", wanted, self._tables)
         self._pulled_keys |= wanted
-        return spread_rows(wanted, self._pull_rows(wanted))
+        pulled = spread_rows(wanted, self._pull_rows(wanted))
+        self._pulled_rows |= pulled
+        return pulled
 
     def _step_with_current_theta(self) -> Step | None:
         """Return a step whose θ is current; None if the job has ended."""
@@ -222,7 +230,7 @@ class Connection:
                 are added. A table may be left out. None means that this rank has no data for the step. Outside mode
                 sync, it makes no update. For PyTorch, push `{name: p.grad for name, p in model.named_parameters()}`.
             samples: the number of examples. In mode sync, and with `weighted`, the ranks count in proportion to it.
-            loss: the mean loss, for the status and the dashboard.
+            loss: the mean loss, for the status and the dashboard. With it, the server notices far more divergences.
 
         Raises:
             ModelError: if a name, a shape or a type is wrong, or a value is not finite. You can then push again.
@@ -249,13 +257,29 @@ class Connection:
             gradient = by_name("the gradient", gradient)
         version = step.version if self._pulled_version is None else self._pulled_version
         while step is not None:
-            copied, wanted = write_gradient(gradient, samples, loss, step.buffer, self._tables, self._pulled_keys)
+            try:
+                copied, wanted = write_gradient(gradient, samples, loss, step.buffer, self._tables, self._pulled_keys)
+            except NotFinite as error:
+                raise NotFinite(f"{error}. {self._report_not_finite(step)}") from None
             self._step = self._yielded_at = None
             self._source.push(step, Push(copied, wanted, min(version, step.version), time.perf_counter() - yielded_at))
             if self._may_repeat and self._job.server.durability != "log":
                 return
             self._source.wait_until_confirmed()
             step = self._source.repeated_step(step)
+
+    def _report_not_finite(self, step: Step) -> str:
+        """Let the server judge whether a value that is not finite is an overflow, and return advice for the user."""
+        theta = magnitude([*step.theta.values(), *self._pulled_rows.values()])
+        progress = self._calls.poll(self._job_id, not_finite_at=theta)
+        for text in () if progress is None else progress.warnings:
+            if text.startswith(DIVERGED):
+                return f"Nothing was pushed, and {text}"
+        advice = "Nothing was pushed. Check this step's data for NaN, and your code for log(0) or a division by 0"
+        if not step.version:
+            return advice
+        rate = "" if self._job.optimizer.uses_line_search else ", or lower learning_rate"
+        return f"{advice}. If both are right, scale the features{rate}"
 
     def stop(self, reason: str = "") -> None:
         """End the job for all workers, after this worker's last push, and wait until the result is saved.
@@ -297,19 +321,24 @@ class Connection:
             self._source.wait_until_confirmed()
             if not self._has_looped:
                 # Wait until the server has the initial θ, because the caller may have connected only to create the job.
-                self._current_step()
+                self._source.wait_until_initialised()
+                self._warn_of_ignored_init()
             elif not self._has_rank or ranks_may_leave(self._job):
-                self._warn_of_lost_pushes()
+                self._warn_on_leaving()
             elif (step := self._current_step()) is not None:
                 self._stop(f"rank {self.rank} left its loop before step {step.assignment.step}", self.rank)
         finally:
             self._release()
 
-    def _warn_of_lost_pushes(self) -> None:
-        """Warn if the server crashed after the loop's last step, which the loop itself could not have noticed."""
-        if self._source.end is not None or self._job.server.durability == "log":
+    def _warn_on_leaving(self) -> None:
+        """Log what the loop could not have noticed after its last step: new warnings, and a crash of the server."""
+        if self._source.end is not None:
             return
         progress = self._calls.poll(self._job_id, self._source.pushed_shards)
+        if progress is not None:
+            self._source.warn_once(progress.warnings)
+        if self._job.server.durability == "log":
+            return
         if progress is None:
             self._source.warn("the server does not answer. If it has crashed, the pushes since its snapshot are lost")
         elif lost := self._describe_lost_pushes(progress):

@@ -12,6 +12,9 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from paramserver.wire.job.states import Cause
 
+#: What a warning about a job's result is about.
+Topic = Literal["diverged", "stalled", "never_pushed", "trained_alone"]
+
 
 class Site(NamedTuple):
     """A display name, and the digests of the site's data; these are empty until its worker has read the data."""
@@ -63,6 +66,30 @@ class ShardRecord(BaseModel):
     last_version: int = 0
 
 
+class Magnitudes(NamedTuple):
+    """The largest absolute values in the gradients of an update, and in θ before it."""
+
+    gradient: float = 0.0
+    theta: float = 0.0
+
+
+class Growth(BaseModel):
+    """How a program's gradients and θ have grown; see `engine.health.divergence`."""
+
+    model_config = ConfigDict(extra="forbid", ser_json_inf_nan="strings")
+
+    #: At the first sampled update whose gradient was not 0, which made `first_version`.
+    first: Magnitudes = Magnitudes()
+    first_version: int = 0
+    #: The newest sample of each partition.
+    latest: dict[int, Magnitudes] = {}
+    #: How often the gradients have risen, and their magnitude at the last rise.
+    rises: int = 0
+    peak: float = 0.0
+    #: The version at the last overflow; 0 if there was none, or training has recovered.
+    overflow_version: int = 0
+
+
 class EngineState(BaseModel):
     """The engine's state at one version of θ; `Engine.state` writes it and `Engine.restored` reads it.
 
@@ -85,6 +112,13 @@ class EngineState(BaseModel):
     samples: int = 0
     #: The loss at the beginning of training, with which the job tells whether it has diverged.
     first_loss: float = 0.0
+    growth: Growth = Growth()
+    #: The warnings about the result.
+    warnings: dict[Topic, str] = {}
+    #: Whether a program has diverged so far that it should not continue from this θ.
+    has_exploded: bool = False
+    #: See `Initial.init_sha256`.
+    init_sha256: str = ""
     #: The loss of the last step.
     loss: float = math.nan
     #: The loss of the result on the training data; None unless it was scored.

@@ -95,6 +95,8 @@ class Client(ControlClient):
         dtype, shape (n, dim). It can also have `t.versions`; see `paramserver.read`. The parameters of a built-in
         linear model apply to the data as it is, without scaling.
 
+        If the job has failed or has other warnings about its result, this client logs each of them once.
+
         Large tables never have to fit in memory: they are read-only views of a file. With `file`, which ends in
         `.safetensors` or `.npz`, the parameters are also saved there. An earlier file stays until they are complete.
 
@@ -195,3 +197,7 @@ class Client(ControlClient):
 
 class RunClient(Client, InternalClient):
     """The client of a run: the public calls, and those that only this package needs."""
+
+    def mark_warnings_seen(self, status: Status) -> None:
+        """Keep `pull` from logging the warnings of this status, because the caller reports them itself."""
+        self._seen_warnings.update((status.job_id, text) for text in status.warnings)

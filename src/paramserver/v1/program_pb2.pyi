@@ -27,15 +27,17 @@ class OpenProgramResponse(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ...) -> None: ...
 
 class PollProgramRequest(_message.Message):
-    __slots__ = ("job_id", "shards")
+    __slots__ = ("job_id", "shards", "not_finite_at")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    NOT_FINITE_AT_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     shards: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, job_id: _Optional[str] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    not_finite_at: float
+    def __init__(self, job_id: _Optional[str] = ..., shards: _Optional[_Iterable[int]] = ..., not_finite_at: _Optional[float] = ...) -> None: ...
 
 class PollProgramResponse(_message.Message):
-    __slots__ = ("state", "reason", "clocks", "rollback", "version")
+    __slots__ = ("state", "reason", "clocks", "rollback", "version", "warnings", "init_sha256")
     class ClocksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -48,12 +50,16 @@ class PollProgramResponse(_message.Message):
     CLOCKS_FIELD_NUMBER: _ClassVar[int]
     ROLLBACK_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    INIT_SHA256_FIELD_NUMBER: _ClassVar[int]
     state: _common_pb2.JobState
     reason: str
     clocks: _containers.ScalarMap[int, int]
     rollback: _common_pb2.Rollback
     version: int
-    def __init__(self, state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., clocks: _Optional[_Mapping[int, int]] = ..., rollback: _Optional[_Union[_common_pb2.Rollback, _Mapping]] = ..., version: _Optional[int] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    init_sha256: str
+    def __init__(self, state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., clocks: _Optional[_Mapping[int, int]] = ..., rollback: _Optional[_Union[_common_pb2.Rollback, _Mapping]] = ..., version: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., init_sha256: _Optional[str] = ...) -> None: ...
 
 class StopProgramRequest(_message.Message):
     __slots__ = ("job_id", "reason", "user", "leaving_rank")

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eparamserver/v1/pull_push.proto\x12\x17paramserver.pullpush.v1\"5\n\x06Tensor\x12\r\n\x05shape\x18\x01 \x03(\x04\x12\x0e\n\x06values\x18\x02 \x03(\x01\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"\xf3\x02\n\rCreateRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12>\n\x04init\x18\x02 \x03(\x0b\x32\x30.paramserver.pullpush.v1.CreateRequest.InitEntry\x12\x0f\n\x07workers\x18\x03 \x01(\r\x12\x0c\n\x04rank\x18\x04 \x01(\r\x12\r\n\x05steps\x18\x05 \x01(\x04\x12\x0c\n\x04mode\x18\x06 \x01(\t\x12\x1a\n\rlearning_rate\x18\x07 \x01(\x01H\x00\x88\x01\x01\x12\r\n\x05\x64type\x18\x08 \x01(\t\x12\x15\n\rsettings_json\x18\t \x01(\t\x12\x13\n\x0b\x66inished_ok\x18\n \x01(\x08\x12\x0f\n\x07updates\x18\x0b \x01(\x04\x12\x10\n\x08weighted\x18\x0c \x01(\x08\x1aL\n\tInitEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12.\n\x05value\x18\x02 \x01(\x0b\x32\x1f.paramserver.pullpush.v1.Tensor:\x02\x38\x01\x42\x10\n\x0e_learning_rate\"\x10\n\x0e\x43reateResponse\"I\n\x0bPullRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\x04rank\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08\x61s_bytes\x18\x03 \x01(\x08\x42\x07\n\x05_rank\"\xdc\x01\n\x0cPullResponse\x12?\n\x05theta\x18\x01 \x03(\x0b\x32\x30.paramserver.pullpush.v1.PullResponse.ThetaEntry\x12\x0c\n\x04step\x18\x02 \x01(\x04\x12\x0f\n\x07version\x18\x03 \x01(\x04\x12\r\n\x05\x65nded\x18\x04 \x01(\x08\x12\x0e\n\x06reason\x18\x05 \x01(\t\x1aM\n\nThetaEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12.\n\x05value\x18\x02 \x01(\x0b\x32\x1f.paramserver.pullpush.v1.Tensor:\x02\x38\x01\"\x9e\x02\n\x0bPushRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04rank\x18\x02 \x01(\r\x12\x0c\n\x04step\x18\x03 \x01(\x04\x12\x0f\n\x07version\x18\x04 \x01(\x04\x12\x44\n\x08gradient\x18\x05 \x03(\x0b\x32\x32.paramserver.pullpush.v1.PushRequest.GradientEntry\x12\x14\n\x07samples\x18\x06 \x01(\x04H\x00\x88\x01\x01\x12\x11\n\x04loss\x18\x07 \x01(\x01H\x01\x88\x01\x01\x1aP\n\rGradientEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12.\n\x05value\x18\x02 \x01(\x0b\x32\x1f.paramserver.pullpush.v1.Tensor:\x02\x38\x01\x42\n\n\x08_samplesB\x07\n\x05_loss\"/\n\x0cPushResponse\x12\x0f\n\x07\x63ounted\x18\x01 \x01(\x08\x12\x0e\n\x06reason\x18\x02 \x01(\t2\x97\x02\n\x10ParameterService\x12Y\n\x06\x43reate\x12&.paramserver.pullpush.v1.CreateRequest\x1a\'.paramserver.pullpush.v1.CreateResponse\x12S\n\x04Pull\x12$.paramserver.pullpush.v1.PullRequest\x1a%.paramserver.pullpush.v1.PullResponse\x12S\n\x04Push\x12$.paramserver.pullpush.v1.PushRequest\x1a%.paramserver.pullpush.v1.PushResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eparamserver/v1/pull_push.proto\x12\x17paramserver.pullpush.v1\"5\n\x06Tensor\x12\r\n\x05shape\x18\x01 \x03(\x04\x12\x0e\n\x06values\x18\x02 \x03(\x01\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"\xf3\x02\n\rCreateRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12>\n\x04init\x18\x02 \x03(\x0b\x32\x30.paramserver.pullpush.v1.CreateRequest.InitEntry\x12\x0f\n\x07workers\x18\x03 \x01(\r\x12\x0c\n\x04rank\x18\x04 \x01(\r\x12\r\n\x05steps\x18\x05 \x01(\x04\x12\x0c\n\x04mode\x18\x06 \x01(\t\x12\x1a\n\rlearning_rate\x18\x07 \x01(\x01H\x00\x88\x01\x01\x12\r\n\x05\x64type\x18\x08 \x01(\t\x12\x15\n\rsettings_json\x18\t \x01(\t\x12\x13\n\x0b\x66inished_ok\x18\n \x01(\x08\x12\x0f\n\x07updates\x18\x0b \x01(\x04\x12\x10\n\x08weighted\x18\x0c \x01(\x08\x1aL\n\tInitEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12.\n\x05value\x18\x02 \x01(\x0b\x32\x1f.paramserver.pullpush.v1.Tensor:\x02\x38\x01\x42\x10\n\x0e_learning_rate\"!\n\x0e\x43reateResponse\x12\x0f\n\x07warning\x18\x01 \x01(\t\"I\n\x0bPullRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\x04rank\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08\x61s_bytes\x18\x03 \x01(\x08\x42\x07\n\x05_rank\"\xee\x01\n\x0cPullResponse\x12?\n\x05theta\x18\x01 \x03(\x0b\x32\x30.paramserver.pullpush.v1.PullResponse.ThetaEntry\x12\x0c\n\x04step\x18\x02 \x01(\x04\x12\x0f\n\x07version\x18\x03 \x01(\x04\x12\r\n\x05\x65nded\x18\x04 \x01(\x08\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x10\n\x08warnings\x18\x06 \x03(\t\x1aM\n\nThetaEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12.\n\x05value\x18\x02 \x01(\x0b\x32\x1f.paramserver.pullpush.v1.Tensor:\x02\x38\x01\"\x9e\x02\n\x0bPushRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04rank\x18\x02 \x01(\r\x12\x0c\n\x04step\x18\x03 \x01(\x04\x12\x0f\n\x07version\x18\x04 \x01(\x04\x12\x44\n\x08gradient\x18\x05 \x03(\x0b\x32\x32.paramserver.pullpush.v1.PushRequest.GradientEntry\x12\x14\n\x07samples\x18\x06 \x01(\x04H\x00\x88\x01\x01\x12\x11\n\x04loss\x18\x07 \x01(\x01H\x01\x88\x01\x01\x1aP\n\rGradientEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12.\n\x05value\x18\x02 \x01(\x0b\x32\x1f.paramserver.pullpush.v1.Tensor:\x02\x38\x01\x42\n\n\x08_samplesB\x07\n\x05_loss\"/\n\x0cPushResponse\x12\x0f\n\x07\x63ounted\x18\x01 \x01(\x08\x12\x0e\n\x06reason\x18\x02 \x01(\t2\x97\x02\n\x10ParameterService\x12Y\n\x06\x43reate\x12&.paramserver.pullpush.v1.CreateRequest\x1a\'.paramserver.pullpush.v1.CreateResponse\x12S\n\x04Pull\x12$.paramserver.pullpush.v1.PullRequest\x1a%.paramserver.pullpush.v1.PullResponse\x12S\n\x04Push\x12$.paramserver.pullpush.v1.PushRequest\x1a%.paramserver.pullpush.v1.PushResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -44,19 +44,19 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CREATEREQUEST_INITENTRY']._serialized_start=392
   _globals['_CREATEREQUEST_INITENTRY']._serialized_end=468
   _globals['_CREATERESPONSE']._serialized_start=488
-  _globals['_CREATERESPONSE']._serialized_end=504
-  _globals['_PULLREQUEST']._serialized_start=506
-  _globals['_PULLREQUEST']._serialized_end=579
-  _globals['_PULLRESPONSE']._serialized_start=582
-  _globals['_PULLRESPONSE']._serialized_end=802
-  _globals['_PULLRESPONSE_THETAENTRY']._serialized_start=725
-  _globals['_PULLRESPONSE_THETAENTRY']._serialized_end=802
-  _globals['_PUSHREQUEST']._serialized_start=805
-  _globals['_PUSHREQUEST']._serialized_end=1091
-  _globals['_PUSHREQUEST_GRADIENTENTRY']._serialized_start=990
-  _globals['_PUSHREQUEST_GRADIENTENTRY']._serialized_end=1070
-  _globals['_PUSHRESPONSE']._serialized_start=1093
-  _globals['_PUSHRESPONSE']._serialized_end=1140
-  _globals['_PARAMETERSERVICE']._serialized_start=1143
-  _globals['_PARAMETERSERVICE']._serialized_end=1422
+  _globals['_CREATERESPONSE']._serialized_end=521
+  _globals['_PULLREQUEST']._serialized_start=523
+  _globals['_PULLREQUEST']._serialized_end=596
+  _globals['_PULLRESPONSE']._serialized_start=599
+  _globals['_PULLRESPONSE']._serialized_end=837
+  _globals['_PULLRESPONSE_THETAENTRY']._serialized_start=760
+  _globals['_PULLRESPONSE_THETAENTRY']._serialized_end=837
+  _globals['_PUSHREQUEST']._serialized_start=840
+  _globals['_PUSHREQUEST']._serialized_end=1126
+  _globals['_PUSHREQUEST_GRADIENTENTRY']._serialized_start=1025
+  _globals['_PUSHREQUEST_GRADIENTENTRY']._serialized_end=1105
+  _globals['_PUSHRESPONSE']._serialized_start=1128
+  _globals['_PUSHRESPONSE']._serialized_end=1175
+  _globals['_PARAMETERSERVICE']._serialized_start=1178
+  _globals['_PARAMETERSERVICE']._serialized_end=1457
 # @@protoc_insertion_point(module_scope)

@@ -51,8 +51,10 @@ class CreateRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., init: _Optional[_Mapping[str, Tensor]] = ..., workers: _Optional[int] = ..., rank: _Optional[int] = ..., steps: _Optional[int] = ..., mode: _Optional[str] = ..., learning_rate: _Optional[float] = ..., dtype: _Optional[str] = ..., settings_json: _Optional[str] = ..., finished_ok: bool = ..., updates: _Optional[int] = ..., weighted: bool = ...) -> None: ...
 
 class CreateResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("warning",)
+    WARNING_FIELD_NUMBER: _ClassVar[int]
+    warning: str
+    def __init__(self, warning: _Optional[str] = ...) -> None: ...
 
 class PullRequest(_message.Message):
     __slots__ = ("name", "rank", "as_bytes")
@@ -65,7 +67,7 @@ class PullRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., rank: _Optional[int] = ..., as_bytes: bool = ...) -> None: ...
 
 class PullResponse(_message.Message):
-    __slots__ = ("theta", "step", "version", "ended", "reason")
+    __slots__ = ("theta", "step", "version", "ended", "reason", "warnings")
     class ThetaEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -78,12 +80,14 @@ class PullResponse(_message.Message):
     VERSION_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     theta: _containers.MessageMap[str, Tensor]
     step: int
     version: int
     ended: bool
     reason: str
-    def __init__(self, theta: _Optional[_Mapping[str, Tensor]] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., ended: bool = ..., reason: _Optional[str] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, theta: _Optional[_Mapping[str, Tensor]] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., ended: bool = ..., reason: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PushRequest(_message.Message):
     __slots__ = ("name", "rank", "step", "version", "gradient", "samples", "loss")

@@ -183,20 +183,22 @@ class Slot(_message.Message):
     def __init__(self, number: _Optional[int] = ..., memory: _Optional[int] = ...) -> None: ...
 
 class JobStarted(_message.Message):
-    __slots__ = ("job_id", "job_json", "heartbeat_s", "sampling_key", "admission", "rollback")
+    __slots__ = ("job_id", "job_json", "heartbeat_s", "sampling_key", "admission", "rollback", "warnings")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     JOB_JSON_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_S_FIELD_NUMBER: _ClassVar[int]
     SAMPLING_KEY_FIELD_NUMBER: _ClassVar[int]
     ADMISSION_FIELD_NUMBER: _ClassVar[int]
     ROLLBACK_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
     heartbeat_s: float
     sampling_key: bytes
     admission: _script_pb2.Admission
     rollback: _common_pb2.Rollback
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ..., admission: _Optional[_Union[_script_pb2.Admission, _Mapping]] = ..., rollback: _Optional[_Union[_common_pb2.Rollback, _Mapping]] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ..., admission: _Optional[_Union[_script_pb2.Admission, _Mapping]] = ..., rollback: _Optional[_Union[_common_pb2.Rollback, _Mapping]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PullWork(_message.Message):
     __slots__ = ("held", "job_id", "computing_s", "site", "version", "number")
@@ -348,7 +350,7 @@ class LabelSummary(_message.Message):
     def __init__(self, rows: _Optional[int] = ..., mean: _Optional[float] = ..., variance: _Optional[float] = ..., class_rows: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class Initial(_message.Message):
-    __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count", "has_versions", "divides_validation", "needs_all_rows", "optimizer_state", "earlier_updates")
+    __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count", "has_versions", "divides_validation", "needs_all_rows", "optimizer_state", "earlier_updates", "init_sha256")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
@@ -362,6 +364,7 @@ class Initial(_message.Message):
     NEEDS_ALL_ROWS_FIELD_NUMBER: _ClassVar[int]
     OPTIMIZER_STATE_FIELD_NUMBER: _ClassVar[int]
     EARLIER_UPDATES_FIELD_NUMBER: _ClassVar[int]
+    INIT_SHA256_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     tensors: _containers.RepeatedCompositeFieldContainer[_common_pb2.Tensor]
@@ -375,7 +378,8 @@ class Initial(_message.Message):
     needs_all_rows: bool
     optimizer_state: _containers.RepeatedScalarFieldContainer[str]
     earlier_updates: int
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[_common_pb2.Tensor, _Mapping]]] = ..., offset: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.Table, _Mapping]]] = ..., rows: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ..., has_versions: bool = ..., divides_validation: bool = ..., needs_all_rows: bool = ..., optimizer_state: _Optional[_Iterable[str]] = ..., earlier_updates: _Optional[int] = ...) -> None: ...
+    init_sha256: str
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[_common_pb2.Tensor, _Mapping]]] = ..., offset: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.Table, _Mapping]]] = ..., rows: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ..., has_versions: bool = ..., divides_validation: bool = ..., needs_all_rows: bool = ..., optimizer_state: _Optional[_Iterable[str]] = ..., earlier_updates: _Optional[int] = ..., init_sha256: _Optional[str] = ...) -> None: ...
 
 class Push(_message.Message):
     __slots__ = ("shard", "term", "step", "version", "samples", "loss", "denominator", "offset", "pull", "shared", "slot", "rest", "computing_s", "rows", "number")

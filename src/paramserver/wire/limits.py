@@ -47,7 +47,7 @@ LENGTH_LIMITS = {
     "payload": UNLIMITED,
     **dict.fromkeys(("job_json", "settings_json"), MAX_JOB_CHARS),
     **dict.fromkeys(("Tensor.data", "Selection.keys"), UNLIMITED),
-    **dict.fromkeys(("reason", "refusal", "notes", "block", "mode", "label"), MAX_TEXT_CHARS),
+    **dict.fromkeys(("reason", "refusal", "notes", "warnings", "block", "mode", "label"), MAX_TEXT_CHARS),
     **dict.fromkeys(
         ("Loop.identity", "origin", "Metric.name", "ScoreSums.totals", "ScoreSums.left_out"), MAX_TEXT_CHARS
     ),

@@ -36,6 +36,7 @@ from paramserver.training.directory.files import (
     wrap_disk_errors,
 )
 from paramserver.wire.errors import StateError
+from paramserver.wire.job.states import DIVERGED
 from paramserver.wire.limits import KEPT_VERSIONS
 from paramserver.wire.tensors.embeddings import without_tables
 from paramserver.wire.tensors.layout import Array
@@ -67,6 +68,16 @@ class ProgramVersion(NamedTuple):
     def status(self) -> str:
         """The status of its result; empty if it has none."""
         return result_entry(self.result, "status") or ""
+
+    @property
+    def warnings(self) -> list[str]:
+        """The warnings about its result."""
+        return result_entry(self.result, "warnings") or []
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether its result comes from training that diverged."""
+        return any(text.startswith(DIVERGED) for text in self.warnings)
 
     @property
     def theta_file(self) -> Path:
@@ -151,14 +162,15 @@ def versions_in(run: Path) -> list[ProgramVersion]:
 def delete_old_versions(current: ProgramVersion, code: str) -> None:
     """Delete the versions that have never trained, and all but the last `KEPT_VERSIONS` of the others.
 
-    The current version always stays, and so do those with the latest result and with the latest complete one. So does
-    any whose id appears in the current `code`, which may start from its result.
+    The current version always stays, and so do those with the latest result and with the latest complete one that has
+    no warning. So does any whose id appears in the current `code`, which may start from its result.
     """
     versions = versions_in(current.run)
     trained = [version for version in versions if version.has_trained]
     done = [version for version in trained if version.status == "done"]
+    sound = [version for version in done if not version.warnings]
     latest = ProgramVersion(current.run, read_text(current.run / _LATEST_FILE))
-    kept = {current, latest, *done[:1], *trained[:KEPT_VERSIONS]}
+    kept = {current, latest, *(sound or done)[:1], *trained[:KEPT_VERSIONS]}
     for version in versions:
         if version in kept or version.id in code:
             continue

@@ -7,11 +7,12 @@ from collections.abc import Mapping, Sequence
 
 from paramserver.client.connection.status import Status
 from paramserver.client.connection.updates import Point, Validation
-from paramserver.server.engine.stopping import DIVERGED, error_feedback_advice, learning_rate_setting
+from paramserver.server.engine.stopping import error_feedback_advice, learning_rate_setting
 from paramserver.tabular.recipes import CLICK_MODELS
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import how_to_set
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import DIVERGED
 
 #: Number of final losses that must all exceed the first to count as a rise. One alone may be due to an unusual batch.
 FINAL_LOSS_COUNT = 10
@@ -24,9 +25,9 @@ def after_training(
 ) -> list[str]:
     """Return all warnings about a finished run."""
     # The server itself warns of a large rise.
-    has_diverged = any(note.startswith(DIVERGED) for note in status.stats.notes)
+    has_diverged = any(text.startswith(DIVERGED) for text in status.warnings)
     warnings = [
-        not_converged(job, status),
+        *status.warnings,
         "" if has_diverged else loss_has_risen(job, status.stats, history),
         worse_than_constant(job, best, test_scores),
         rows_removed(job, status),
@@ -50,24 +51,6 @@ def worse_than_constant(job: Job, best: Validation | None, test_scores: Mapping[
             constant = f"always predicting the mean gives {loss / math.sqrt(1 - scores['r2']):.3g}"
             return f"the model is worse than a constant: its rmse on the {key} data is {loss:.3g}, and {constant}"
     return ""
-
-
-def not_converged(job: Job, status: Status) -> str:
-    """Warn if the search for the minimum ended at its last step."""
-    steps = status.step
-    if not job.optimizer.uses_line_search or status.cause != "steps":
-        return ""
-    return (
-        f"lbfgs has not found the minimum after {steps} steps: set {_longer_run_setting(job, steps)}, or a higher "
-        "penalty l2 in the options of the model"
-    )
-
-
-def _longer_run_setting(job: Job, epochs: float) -> str:
-    """Return the setting that trains ten times as long as a run of this many epochs."""
-    if job.train.steps is not None:
-        return f"steps={10 * job.train.steps}"
-    return f"epochs={math.ceil(10 * (job.train.epochs or round(epochs)))}"
 
 
 def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -> str:

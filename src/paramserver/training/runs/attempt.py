@@ -248,6 +248,8 @@ class TrainingAttempt:
         with ctrl_c, closing(self._updates(client)) as updates:
             status = self._follow(client, updates, progress, ctrl_c)
         self._tables = list(status.table_rows)
+        if isinstance(client, RunClient):
+            client.mark_warnings_seen(status)
         if status.state == "failed":
             self._has_failed = True
             # The parameters of a failed job help to find the cause, but must not replace a result.

@@ -49,15 +49,17 @@ _STOP_TIMEOUT_S = 1.0
 _MAX_NAMED_FILES = 5
 
 
-def launch_program(launch: Launch, command: Job, on_start: Callable[[], None]) -> None:
+def launch_program(launch: Launch, command: Job, on_start: Callable[[], None], diverged_ok: bool = False) -> None:
     """Run a program until all its processes have ended, or continue its run, and write θ to the run directory.
 
     Args:
         command: the file and its arguments, from `script_job`.
         on_start: called once the server runs.
+        diverged_ok: continue a run whose θ has exploded.
 
     Raises:
-        RequestError: if the directory or a host cannot be used, or the program does not call `ps.connect`.
+        RequestError: if the directory or a host cannot be used, the program does not call `ps.connect`, or its θ has
+            exploded.
         JobFailed: if a process or the job has failed.
     """
     if not launch.world_size:
@@ -86,7 +88,7 @@ def launch_program(launch: Launch, command: Job, on_start: Callable[[], None]) -
         leader.start()
         on_start()
         client = stack.enter_context(RunClient(leader.address, START_TIMEOUT_S, leader.check))
-        _continue_earlier_job(client)
+        _continue_earlier_job(client, diverged_ok)
         # Delete only at the end: a rank that is restarted may load an old result again.
         code = "".join(read_text(command.folder / name) for name in command.versions)
         stack.callback(delete_old_versions, version, code)
@@ -133,11 +135,11 @@ def _warn_of_modified_files(version: ProgramVersion, command: Job) -> None:
 
 def _announce_new_run(run: Path, changes: Sequence[str]) -> None:
     advice = "To get the earlier run back, undo the change"
-    if earlier := [version for version in versions_in(run) if version.status not in ("", "failed")]:
+    if earlier := [each for each in versions_in(run) if each.status not in ("", "failed") and not each.has_diverged]:
         file = earlier[0].theta_file
         path = json.dumps(file.as_posix(), ensure_ascii=False)
         init = f"safetensors.numpy.load_file({path})" if file.name == THETA_FILE else f"dict(np.load({path}))"
-        advice += f". To start from the last result, pass init={init} to ps.connect"
+        advice += f". To start from the last usable result, pass init={init} to ps.connect"
     log.warning("a new run begins, because %s. %s", "; ".join(changes) or "the program imports other files", advice)
 
 
@@ -160,10 +162,17 @@ def _save_and_export(
         return {}
 
 
-def _continue_earlier_job(client: RunClient) -> None:
+def _continue_earlier_job(client: RunClient, diverged_ok: bool) -> None:
     """Resume a job that has failed or was stopped from outside, and say so if the job has nothing left to do."""
     status = client.status()
-    if status.state == "failed" or (status.state == "stopped" and status.cause != "program"):
+    is_resumed = status.state == "failed" or (status.state == "stopped" and status.cause != "program")
+    # The ranks cannot check this: they pass `finished_ok`, so that one that is killed can always return.
+    if status.has_exploded and not diverged_ok and (is_resumed or status.state not in FINAL_STATES):
+        raise RequestError(
+            f"this run cannot continue from its saved θ, because {'. Also, '.join(status.warnings)}. To start a new "
+            "run, edit the program or add --name NEW. To continue anyway, add --diverged-ok"
+        )
+    if is_resumed:
         client.resume(status.job_id)
     elif status.state in FINAL_STATES:
         log.warning(

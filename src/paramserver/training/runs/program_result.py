@@ -13,6 +13,7 @@ from paramserver.training.client import RunClient
 from paramserver.training.directory.files import result_entry, wrap_disk_errors
 from paramserver.training.directory.program_versions import ProgramVersion
 from paramserver.wire.errors import JobFailed, RequestError
+from paramserver.wire.security.printable import printable
 from paramserver.wire.tensors.layout import theta_sha256
 
 log = logging.getLogger(__name__)
@@ -42,8 +43,9 @@ def export_from_server(client: RunClient, version: ProgramVersion, is_interrupte
     if not status.version and (version.run / THETA_FILE).exists():
         log.warning("the program has made no update")
         return entries
+    client.mark_warnings_seen(status)
     theta, theta_version = client.pull(status.job_id, file=version.prepare_result())
-    entries |= {"version": theta_version, "theta_sha256": theta_sha256(theta)}
+    entries |= {"version": theta_version, "theta_sha256": theta_sha256(theta), "warnings": [*status.warnings]}
     version.finish_result(theta, status.table_rows, entries | {"status": _outcome(entries["status"], status.cause)})
     _make_latest(version)
     return entries
@@ -77,9 +79,11 @@ def export_from_snapshot(version: ProgramVersion, is_interrupted: bool) -> dict[
     if not tables:
         write_theta(file, theta)
     entries = {"status": status, "version": snapshot.version, "theta_sha256": theta_sha256(theta)}
+    entries["warnings"] = [*snapshot.engine.warnings.values()]
     version.finish_result(theta, tables, entries)
     if not is_interrupted:
         log.warning("this run's last saved θ (after %d updates) is in %s", snapshot.version, version.theta_file)
+        _log_warnings(version)
         return {}
     _make_latest(version)
     return entries
@@ -94,3 +98,9 @@ def _make_latest(version: ProgramVersion) -> None:
     version.make_latest()
     file = version.run / version.theta_file.name
     log.warning("θ of version %d is in %s", result_entry(version.result, "version"), file)
+    _log_warnings(version)
+
+
+def _log_warnings(version: ProgramVersion) -> None:
+    for text in version.warnings:
+        log.warning("warning: %s", printable(text))

@@ -107,6 +107,26 @@ def ranks_may_leave(job: Job) -> bool:
     return counts_updates(job) and not job.train.weighted
 
 
+def waits_for_ranks(job: Job) -> bool:
+    """Return whether a new job waits for all ranks to connect before it gives out its first step."""
+    return job.program is not None and job.program.has_ranks and job.train.updates is not None
+
+
+def takes_any_init(job: Job) -> bool:
+    """Return whether the first `init` to arrive counts, because the program can train without rank 0."""
+    return job.program is not None and (job.train.mode != "sync" or job.train.backup_workers > 0)
+
+
+def explain_ignored_init(job: Job) -> str:
+    """Return the warning for a rank 0 whose `init` differs from the job's first θ."""
+    if takes_any_init(job) and job.data.shards > 1:
+        return (
+            "this rank's init is ignored, because the job took the first init that arrived, which had other values. "
+            "To use it, start a new run in which the other ranks pass the same init, or neither init nor tables"
+        )
+    return "init is ignored, because the job already has other values. To use it, choose a new name"
+
+
 def heartbeat_interval_s(job: Job) -> float:
     """Return the longest interval between the messages of a program's worker. Silence shows that a worker may be gone.
 

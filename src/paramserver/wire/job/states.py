@@ -18,6 +18,9 @@ FailureKind = Literal["", "job", "data", "model", "not_finite"]
 WorkerState = Literal["ready", "silent", "stuck", "slow", "failed", "left", "died"]
 WorkerActivity = Literal["", "computes", "waits", "finished"]
 
+#: Begins every message about a divergence.
+DIVERGED = "the run diverged"
+
 
 class Ending(NamedTuple):
     """Why training ends: a machine-readable cause and a human-readable reason."""

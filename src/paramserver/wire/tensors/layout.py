@@ -181,6 +181,17 @@ def is_finite(values: Array, squares: Callable[[Array], float] | None = None) ->
     return math.isfinite(total) or bool(np.isfinite(values).all())
 
 
+def magnitude(arrays: Iterable[Array]) -> float:
+    """Return the largest absolute value in some arrays; 0 if they are empty, and infinity if one holds NaN."""
+    largest = 0.0
+    for values in arrays:
+        highest = float(values.max(initial=0))
+        if math.isnan(highest):
+            return math.inf
+        largest = max(largest, highest, -float(values.min(initial=0)))
+    return largest
+
+
 def theta_sha256(theta: Mapping[str, NDArray[Any]]) -> str:
     """Return the SHA-256 of named tensors in hexadecimal.
 

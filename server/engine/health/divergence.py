@@ -1,0 +1,159 @@
+"""Decides whether training has diverged: from the loss, and for a program also from its gradients and its overflows.
+
+Growth alone proves nothing. At an optimum or a saddle point, the first gradients are almost 0, and healthy ones can be
+a billion times as large. So θ must have grown too. For *magnitude*, see `partition.magnitudes`.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.events import Effect
+from paramserver.server.engine.health.first_loss import FirstLoss
+from paramserver.server.engine.leases import ShardState
+from paramserver.server.engine.stopping import divergence_advice
+from paramserver.server.engine.view import TrainingView
+from paramserver.snapshots.engine_state import EngineState, Growth, Magnitudes
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import DIVERGED
+
+#: A program has *exploded* if its loss or its gradients have grown by this factor, or if it has overflowed.
+EXPLOSION_FACTOR = 1e6
+
+#: Gradients cause a warning from this factor on. It rises with each step, because pushed counts may grow steadily.
+WARNING_FACTOR = 1000
+WARNING_FACTOR_PER_STEP = 10
+
+#: Below `EXPLOSION_FACTOR`, the gradients must also have risen this often, each time by at least `RISE_FACTOR`. A
+#: single jump is more likely due to the data.
+MIN_RISES = 3
+RISE_FACTOR = 2
+
+#: The gradients count only once θ has grown by this factor. A first θ below 1 counts as 1.
+THETA_FACTOR = 100
+
+#: A value that is not finite is an overflow if the gradients or θ had grown by this factor. Otherwise, the data is the
+#: likelier cause.
+OVERFLOW_FACTOR = 10
+
+#: A program whose first loss is below this may have started at its optimum.
+MIN_FIRST_LOSS = 1e-3
+
+
+class Divergence:
+    """Keeps the warning "diverged" of one job up to date. `saved` is the state of a job that is restored."""
+
+    def __init__(self, job: Job, shards: Sequence[ShardState], saved: EngineState | None = None) -> None:
+        self._is_program = job.program is not None
+        # An earlier model's first batch can have a loss near 0 by chance.
+        self._ignores_loss = bool(job.task.start)
+        self.first_loss = FirstLoss(job, shards)
+        self.growth = Growth()
+        if saved is not None:
+            self.first_loss = FirstLoss(job, shards, saved.first_loss, saved.samples)
+            # A backup may have been restored to fewer servers.
+            latest = {number: each for number, each in saved.growth.latest.items() if number < job.server.servers}
+            self.growth = saved.growth.model_copy(update={"latest": latest})
+
+    def on_sample(self, engine: TrainingView, sample: ev.Sampled, effects: list[Effect]) -> None:
+        """Note the magnitudes on one server."""
+        growth = self.growth
+        growth.latest[sample.partition] = Magnitudes(gradient=sample.gradient, theta=sample.theta)
+        if not growth.first.gradient or sample.version <= growth.first_version:
+            growth.first_version = sample.version
+            growth.first = _largest([growth.first, growth.latest[sample.partition]])
+            growth.peak = growth.first.gradient
+        elif sample.gradient > RISE_FACTOR * growth.peak:
+            growth.peak = sample.gradient
+            growth.rises += 1
+        if not math.isfinite(sample.theta):
+            growth.overflow_version = sample.version
+        elif sample.version > growth.overflow_version and 0 < self._gradient_factor < 1:
+            growth.overflow_version = 0
+        self.review(engine, effects)
+
+    def on_not_finite(self, engine: TrainingView, theta: float, effects: list[Effect]) -> None:
+        """Decide whether θ is to blame for a value that is not finite. `theta` is its magnitude at that step."""
+        if not self.growth.first.gradient:
+            return
+        has_jumped = theta >= OVERFLOW_FACTOR * max(1.0, self._latest.theta)
+        has_grown = self._gradient_factor >= OVERFLOW_FACTOR and self._has_theta_grown(OVERFLOW_FACTOR)
+        if has_jumped or has_grown or "diverged" in engine.warnings:
+            self.growth.overflow_version = engine.version
+            self.review(engine, effects)
+
+    def after_step(self, engine: TrainingView, effects: list[Effect]) -> None:
+        """Review a program whose loss has changed. Other jobs are judged only at their end."""
+        if self._is_program and (self.first_loss.is_far_below(engine.loss) or "diverged" in engine.warnings):
+            self.review(engine, effects)
+
+    def review(self, engine: TrainingView, effects: list[Effect], is_final: bool = False) -> None:
+        """Add or withdraw the warning. `is_final` says that no step follows for now, so a high loss will not pass."""
+        if evidence := self._evidence(engine, is_final):
+            engine.warnings.add("diverged", f"{DIVERGED}: {evidence}; {divergence_advice(engine.job)}", effects)
+            return
+        # The lower bound keeps noise from adding and withdrawing the warning in turn.
+        are_gradients_high = self._gradient_factor >= WARNING_FACTOR / 10 and self._has_theta_grown(THETA_FACTOR / 10)
+        # Steps without data say nothing about a recovery.
+        is_unknown = self._latest.gradient == 0 and self._has_theta_grown(THETA_FACTOR)
+        if not (are_gradients_high or is_unknown or self._is_loss_high(engine.loss)):
+            engine.warnings.withdraw("diverged")
+
+    def has_exploded(self, engine: TrainingView) -> bool:
+        """Return whether a program has diverged so far that it should not continue from its θ."""
+        if not self._is_program or "diverged" not in engine.warnings:
+            return False
+        return (
+            bool(self.growth.overflow_version) or self._have_gradients_exploded or self._has_loss_exploded(engine.loss)
+        )
+
+    def _evidence(self, engine: TrainingView, is_final: bool) -> str:
+        """Describe what shows that training has diverged; empty if nothing does."""
+        loss = engine.loss
+        steps = "1 step" if engine.step == 1 else f"{engine.step} steps"
+        is_certain = self._has_loss_exploded(loss) and self._has_theta_grown(RISE_FACTOR)
+        if is_certain or (is_final and self._is_loss_high(loss)):
+            return f"the loss has risen from {self.first_loss.value:.6g} to {loss:.6g} in {steps}"
+        if self._have_gradients_exploded or self._have_gradients_grown(engine.step):
+            first = self.growth.first.gradient
+            return f"the gradients have grown from {first:.3g} to {self._latest.gradient:.3g} in {steps}"
+        return f"its numbers have overflowed after {steps}" if self.growth.overflow_version else ""
+
+    def _is_loss_high(self, loss: float) -> bool:
+        if self._ignores_loss or not self.first_loss.is_far_below(loss):
+            return False
+        return not self._is_program or self.first_loss.value >= MIN_FIRST_LOSS or self._has_theta_grown(RISE_FACTOR)
+
+    def _has_loss_exploded(self, loss: float) -> bool:
+        return self._is_loss_high(loss) and loss >= EXPLOSION_FACTOR * max(self.first_loss.value, MIN_FIRST_LOSS)
+
+    @property
+    def _have_gradients_exploded(self) -> bool:
+        return self._gradient_factor >= EXPLOSION_FACTOR and self._has_theta_grown(THETA_FACTOR)
+
+    def _have_gradients_grown(self, steps: int) -> bool:
+        is_large = self._gradient_factor >= WARNING_FACTOR + WARNING_FACTOR_PER_STEP * steps
+        return is_large and self.growth.rises >= MIN_RISES and self._has_theta_grown(THETA_FACTOR)
+
+    def _has_theta_grown(self, factor: float) -> bool:
+        return self._latest.theta >= factor * max(1.0, self.growth.first.theta)
+
+    @property
+    def _gradient_factor(self) -> float:
+        """How many times as large as the first gradients the latest are; 0 if that is unknown."""
+        first = self.growth.first.gradient
+        return self._latest.gradient / first if first else 0.0
+
+    @property
+    def _latest(self) -> Magnitudes:
+        return _largest([*self.growth.latest.values()])
+
+
+def _largest(parts: Sequence[Magnitudes]) -> Magnitudes:
+    """Return the magnitudes of a whole, given those of its parts."""
+    gradient = max((each.gradient for each in parts), default=0.0)
+    return Magnitudes(gradient=gradient, theta=max((each.theta for each in parts), default=0.0))

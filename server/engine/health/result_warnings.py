@@ -1,0 +1,61 @@
+"""The warnings about a job's result. Every viewer gets them from here, and snapshots include them.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.events import Effect
+from paramserver.snapshots.engine_state import Topic
+from paramserver.wire.job.states import DIVERGED
+
+#: What the reason of a job that has ended adds for each topic. That of a stalled search already says so.
+_SUMMARIES: Mapping[Topic, str] = {
+    "diverged": DIVERGED,
+    "never_pushed": "some ranks took no part",
+    "trained_alone": "some ranks trained alone",
+}
+
+
+class ResultWarnings:
+    """At most one warning for each topic. A warning is withdrawn when it is no longer true of θ.
+
+    A warning keeps its text while it lasts, so that a viewer can tell whether it has already shown it.
+    """
+
+    def __init__(self, texts: Mapping[Topic, str]) -> None:
+        self.texts = dict(texts)
+        #: The topics that the workers have been told of. A warning that comes and goes must not flood their logs.
+        self._announced = set(texts)
+
+    def __contains__(self, topic: Topic) -> bool:
+        return topic in self.texts
+
+    def add(self, topic: Topic, text: str, effects: list[Effect]) -> None:
+        """Add a warning, unless its text is empty or its topic has one."""
+        if not text or topic in self.texts:
+            return
+        self.texts[topic] = text
+        if topic not in self._announced:
+            self._announced.add(topic)
+            effects.append(ev.AnnounceWarning(text))
+
+    def withdraw(self, topic: Topic) -> None:
+        """Remove the warning of a topic, if it has one."""
+        self.texts.pop(topic, None)
+
+
+def list_warnings(texts: Mapping[Topic, str], state: str, reason: str) -> list[str]:
+    """Return the warnings that viewers get of a job in this state. A failure replaces all others."""
+    return [f"the job has failed: {reason}"] if state == "failed" else [*texts.values()]
+
+
+def qualified_reason(reason: str, texts: Mapping[Topic, str]) -> str:
+    """Return why a job has ended, with a few words on its gravest warning, so that it does not read as a success."""
+    for topic, summary in _SUMMARIES.items():
+        if topic in texts:
+            return f"{reason.removesuffix(f', but {summary}')}, but {summary}"
+    return reason
