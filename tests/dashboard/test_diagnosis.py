@@ -54,6 +54,8 @@ SCENES = {
     "a shard without a worker": (status(*BUSY, **unheld(5)), "No worker takes shard 3"),
     "a missing rank": (status(*BUSY, **unheld(5), job_json=RANKS), "Rank 3 has no worker"),
     "a program without ranks misses none": (status(*BUSY, **unheld(5), job_json=NO_RANKS), NORMAL),
+    "done, but diverged": (status(state=pb.JOB_STATE_DONE, warnings=["the run diverged: …"]), "Training has diverged"),
+    "a rank trains alone": (status(*BUSY, warnings=["rank 1 trains alone"]), "The result may be poor"),
     "a stopped job": (status(state=pb.JOB_STATE_STOPPED), "The job was stopped"),
     "a paused job": (status(state=pb.JOB_STATE_STOPPED, cause=pb.CAUSE_ABANDONED), "The job is paused"),
     "a shard that moves": (status(*BUSY, **unheld(0.1)), NORMAL),

@@ -392,3 +392,30 @@ def test_options_of_other_files_are_refused(tmp_path: Path, option: list[str]) -
     assert done.returncode == 2
     assert f"{option[0]} " in done.stderr
     assert "is not for a program" in done.stderr
+
+
+#: Diverges with a `scale` of 100, and crashes at step 20 unless it is 1.
+UNSCALED = """
+import paramserver as ps
+
+scale = float(open("scale").read())
+with ps.connect(init={"w": 1.0}, steps=30) as server:
+    for step in server.steps():
+        assert step < 20 or scale == 1
+        server.push({"w": scale * server.pull()["w"]})
+"""
+
+
+@pytest.mark.ci
+def test_an_exploded_run_continues_only_on_request_and_is_not_offered_as_a_start(tmp_path: Path) -> None:
+    (tmp_path / "scale").write_text("100", encoding="utf-8")
+    assert launch(tmp_path, UNSCALED, "--program").returncode
+    (tmp_path / "scale").write_text("1", encoding="utf-8")
+    refused = launch(tmp_path, UNSCALED, "--program")
+    assert refused.returncode
+    assert "--name NEW. To continue anyway, add --diverged-ok" in refused.stderr
+    continued = launch(tmp_path, UNSCALED, "--program", "--diverged-ok")
+    assert total(tmp_path) == pytest.approx(9**20 * 0.9**10)
+    (warning,) = json.loads((tmp_path / "runs/count/result.json").read_bytes())["warnings"]
+    assert continued.stderr.endswith(f"warning: {warning}\n")
+    assert "pass init=" not in launch(tmp_path, COUNTING, "--program").stderr

@@ -199,7 +199,7 @@ def test_the_recent_loss_leaves_out_a_rank_that_has_left_or_hangs(
             absent.server.close()
         while present.begin():
             present.push(loss=0.25)
-        assert present.server.reason == "the loss of recent pushes, 0.25, reached the target 0.5"
+        assert present.server.reason.startswith("the loss of recent pushes, 0.25, reached the target 0.5")
     assert w_of(address, name) == (2 if leaves else 22)
     run_cli("status", name, "--server", address)
     assert "recent loss 0.25" in capsys.readouterr().out
@@ -223,11 +223,35 @@ def test_a_rank_that_trains_alone_is_named_with_the_remedy(address: str, caplog:
 
 
 def test_a_rank_that_has_never_pushed_is_named_at_the_end(address: str, caplog: pytest.LogCaptureFixture) -> None:
-    with ranks(address, "never", 1, workers=2, updates=3) as (only,):
+    with ranks(address, "never", 2, updates=3) as (only, _):
         while only.begin():
             only.push()
-    assert "rank 1 (not connected) has never pushed" in caplog.text
-    assert "has never pushed" in only.server.reason
+    assert "rank 1 has never pushed" in caplog.text
+    assert only.server.reason == "all 3 updates are complete, but some ranks took no part"
+    assert "rank 1 has never pushed" in status_of(address, "never").warnings[0]
+
+
+def test_creating_a_job_does_not_wait_for_its_other_ranks(address: str) -> None:
+    with ranks(address, "created", 1, workers=2, updates=3):
+        pass
+    assert w_of(address, "created") == 0
+    assert [wait.shard for wait in status_of(address, "created").waiting_for] == [1]
+
+
+@pytest.mark.parametrize("mode", ["async", "ssp", "sync"])
+@pytest.mark.parametrize("differs", ["nothing", "w", "t.rows"])
+def test_rank_0_is_warned_if_the_job_took_another_init(
+    address: str, caplog: pytest.LogCaptureFixture, mode: str, differs: str
+) -> None:
+    init: dict[str, Any] = {"w": np.zeros(2), "t.keys": [5], "t.rows": np.zeros((1, 2))}
+    checkpoint = {name: values + 7 if name == differs else values for name, values in init.items()}
+    settings: dict[str, Any] = {"workers": 2, "mode": mode, "backup_workers": int(mode == "sync")}
+    settings |= {"name": f"init-{mode}-{differs}", "tables": {"t": ps.Table(2)}}
+    with ps.connect(address, rank=1, init=init, **settings) as early:
+        Rank(early).step()
+        with ps.connect(address, rank=0, init=checkpoint, **settings) as late:
+            Rank(late).step()
+    assert caplog.text.count("rank 0: this rank's init is ignored") == (differs != "nothing")
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
@@ -239,8 +263,8 @@ def test_a_job_that_ends_far_above_its_first_loss_says_that_it_diverged(
             w = only.server.pull()["w"]
             only.server.push({"w": w}, loss=w * w)
     # Each push has one example, so the first loss is the highest of five.
-    text = f"the run diverged: the loss has risen from {4**4} to {4**9}; lower learning_rate=3"
-    assert text in only.server.reason
+    text = f"the run diverged: the loss has risen from {4**4} to {4**9} in 10 steps; scale the features"
+    assert text in only.server.warnings[0]
     assert text in caplog.text
 
 

@@ -204,7 +204,8 @@ def test_a_job_that_ends_far_above_its_first_loss_says_once_that_it_diverged() -
 
 def test_a_job_that_diverges_before_every_shard_has_pushed_says_so() -> None:
     result = ps.train("mlp", load_digits(return_X_y=True), mode="async", learning_rate=1.0, epochs=3, workers=0)
-    assert "the run diverged: the loss has risen from 2." in result.reason
+    assert result.data is not None
+    assert "the run diverged: the loss has risen from 2." in result.data.notes[-1]
 
 
 def test_validations_follow_the_step_of_a_weighted_job_even_if_shard_0_is_slow() -> None:

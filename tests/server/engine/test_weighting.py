@@ -30,7 +30,7 @@ def weights(cluster: Cluster, rank: int) -> list[float]:
 
 
 def warnings(cluster: Cluster) -> list[str]:
-    return [each.text for each in cluster.log if isinstance(each, ev.Warn)]
+    return [each.text for each in cluster.log if isinstance(each, ev.Warn | ev.AnnounceWarning)]
 
 
 @pytest.mark.parametrize("speeds", [(1, 1, 1), (1, 5, 50), (1000, 1, 1)])
@@ -66,7 +66,26 @@ def test_a_running_job_warns_once_of_a_rank_that_has_not_pushed() -> None:
         cluster.now += participation.PATIENCE_S
         cluster.feed(ev.Tick())
     (warning,) = warnings(cluster)
-    assert warning.startswith("rank 1 (computing) has never pushed")
+    assert warning.startswith("rank 1 has never pushed")
+    for rank in "10":
+        cluster.finish(rank)
+    assert not cluster.engine.warnings.texts
+
+
+def test_a_rank_that_is_late_in_every_round_is_named() -> None:
+    cluster = program(2, mode="sync", backup_workers=1, steps=3)
+    for _ in range(3):
+        cluster.finish("0")
+    assert warnings(cluster)[0].startswith("rank 1 has never pushed in time")
+
+
+@pytest.mark.parametrize(("returns_at", "is_warned"), [(30, False), (190, True)])
+def test_the_warning_about_an_absence_stays_unless_long_training_follows(returns_at: int, is_warned: bool) -> None:
+    cluster = program(2, updates=200)
+    for update in range(200):
+        cluster.finish("0" if 0 < update < returns_at or update % 2 else "1")
+    assert len(warnings(cluster)) == 1
+    assert ("trained alone" in cluster.engine.reason) == is_warned
 
 
 @pytest.mark.parametrize(("second_loss", "has_diverged"), [(0.01, False), (50.0, True)])
@@ -87,7 +106,7 @@ def test_the_first_loss_is_the_first_that_is_reported_unless_it_has_too_few_exam
     samples: int, has_diverged: bool
 ) -> None:
     cluster = program(1, updates=22)
-    for loss in (math.nan, 1e-6, *[1.0] * 20):
+    for loss in (math.nan, 0.01, *[1.0] * 20):
         cluster.finish("0", loss=loss, samples=samples)
     assert ("diverged" in cluster.engine.reason) == has_diverged
 
@@ -118,7 +137,7 @@ def test_an_absent_rank_does_not_turn_the_target_loss_off_and_is_named(length: d
         cluster.finish("0", loss=0.25)
     assert cluster.engine.cause == "target"
     (warning,) = warnings(cluster)
-    assert warning.startswith("rank 1 has made none of the last 41 updates")
+    assert warning.startswith("rank 1 has missed at least 41 updates")
 
 
 def test_a_rank_that_takes_a_fifth_of_its_steps_alone_is_named_however_many_ranks_there_are() -> None:
