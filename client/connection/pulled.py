@@ -23,7 +23,7 @@ from paramserver.wire.tensors.embeddings import (
     table_specs,
     tables_from_proto,
 )
-from paramserver.wire.tensors.layout import Array, Layout, read_values
+from paramserver.wire.tensors.layout import Array, Layout, read_values, reordered
 from paramserver.wire.tensors.tensor_file import TensorSpec, as_bytes, make_header
 
 #: File offsets are signed 64-bit numbers.
@@ -66,7 +66,8 @@ def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pul
         for offset, values in vector:
             flat[offset : offset + values.size] = values
         _check_end(stream)
-        return Pulled(layout.views(flat), first.version, first.job_id, first.is_program)
+        theta = reordered(layout.views(flat), first.tensor_order)
+        return Pulled(theta, first.version, first.job_id, first.is_program)
 
     if len(first.tables) != len(tables):
         raise ProtocolError(f"the server names the sizes of {len(first.tables)} of its {len(tables)} tables")
@@ -94,7 +95,8 @@ def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pul
             receiver.add(label, as_bytes(values), header.offsets[name] + start * values[:1].nbytes)
         _check_end(stream)
         (file,) = receiver.finish()
-    return Pulled(load_tensors(file.content()), first.version, first.job_id, first.is_program, is_stored)
+    theta = reordered(load_tensors(file.content()), first.tensor_order)
+    return Pulled(theta, first.version, first.job_id, first.is_program, is_stored)
 
 
 def _read_vector(chunks: Iterator[pb.PullResponse], layout: Layout) -> Iterator[tuple[int, Array]]:

@@ -371,6 +371,8 @@ async def stream_parameters(
             chunk_of_vector = response(offset=start // np.dtype(dtype).itemsize, payload=bytes(piece))
             if start == 0:
                 chunk_of_vector.MergeFrom(pb.PullResponse(layout=captured.layout, tables=sizes))
+                if controller.job.program is not None:
+                    chunk_of_vector.tensor_order.extend(controller.job.program.tensors)
             yield chunk_of_vector
             note_sent()
             start += len(piece)

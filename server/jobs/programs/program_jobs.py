@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shlex
 import uuid
+from collections.abc import Collection
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -51,11 +52,14 @@ class ProgramJobs:
         #: Held from the search for a name until the job is created or changed. Taken before the queue's lock.
         self._decision_lock = asyncio.Lock()
 
-    async def open(self, name: str, job: Job | None, caller: Caller, finished_ok: bool) -> tuple[str, Job]:
+    async def open(
+        self, name: str, job: Job | None, caller: Caller, finished_ok: bool, held_job_ids: Collection[str] = ()
+    ) -> tuple[str, Job]:
         """Create, join or extend the job with a name, and return its id and its settings. Without `job`, only join.
 
         Raises:
-            RequestError: if the job is invalid, differs from the one with this name, or has ended.
+            RequestError: if the job is invalid, differs from the one with this name, has ended, or would wait for
+                one of `held_job_ids`, for which the caller's thread is a worker.
             NotReady: if somebody else has to create or extend it first.
             Busy, StateError, Unreachable: as `JobQueue.submit`.
         """
@@ -66,12 +70,17 @@ class ProgramJobs:
         async with self._decision_lock:
             self._jobs.followers.check()
             if not self._exists(name):
+                self._check_can_wait(name, held_job_ids, caller.key)
                 return await self._create(name, job, caller)
             record = self.record_of(name, caller.key)
             saved = await self._settings_of(record)
             if job is not None:
                 job = _keeping_snapshots(saved, _keeping_versions(saved, job))
+                job = _keeping_tensor_order(saved, job)
+            if self._jobs.job_list.is_waiting(record.job_id) or self._is_abandoned(record.job_id):
+                self._check_can_wait(name, held_job_ids, caller.key)
             if job is not None and job != saved and self._should_continue_as(record, saved, job, caller):
+                self._check_can_wait(name, held_job_ids, caller.key)
                 await self._jobs.until_free()
                 await self._resume(record, job, caller)
                 if changed := [key.name for key in KEYS if job.value_of(key) != saved.value_of(key)]:
@@ -104,6 +113,20 @@ class ProgramJobs:
             )
         if job.server.durability == "log" and not self._jobs.keeps_results:
             raise RequestError("durability = 'log' needs a disk: start the server with --state DIR")
+
+    def _check_can_wait(self, name: str, held_job_ids: Collection[str], key: KeyIdentity) -> None:
+        """Refuse a job that needs a turn while the caller's own thread is a worker of the running job."""
+        job_list = self._jobs.job_list
+        current = job_list.get(job_list.current_id)
+        if current is None or current.job_id not in held_job_ids or current.job_id == job_list.id_of(name):
+            return
+        if self.running(current.job_id) is not None:
+            other = f"job {current.name if key.may_list_jobs else current.job_id}"
+            raise RequestError(
+                f"job {name} would wait for {other}, to which this thread is still connected, because a server runs "
+                f"one job at a time. To train both together, start a second server for job {name}. Otherwise, finish "
+                f"the loop of {other} or close its connection first"
+            )
 
     async def _create(self, name: str, job: Job | None, caller: Caller) -> tuple[str, Job]:
         if caller.key.role == "worker":
@@ -298,6 +321,11 @@ def _keeping_versions(saved: Job, job: Job) -> Job:
     """Return the job with the saved versions of its code, unless one has changed. Ranks may import other files."""
     has_changed = any(saved.versions.get(name, version) != version for name, version in job.versions.items())
     return job if has_changed else job.model_copy(update={"versions": saved.versions})
+
+
+def _keeping_tensor_order(saved: Job, job: Job) -> Job:
+    """Return the job with its tensors in the saved order. Equality ignores that order."""
+    return job.model_copy(update={"program": saved.program}) if job.program == saved.program else job
 
 
 def _length(job: Job) -> int:

@@ -36,7 +36,8 @@ def job_of(request: api.CreateRequest) -> Job:
                 raise RequestError(f"{field.name} is given twice: remove it from settings_json")
             settings[field.name] = value
     settings.setdefault("dtype", "float64")
-    shapes = {name: tuple(tensor.shape) for name, tensor in request.init.items()}
+    # Sort the names, because a map has no order.
+    shapes = {name: tuple(request.init[name].shape) for name in sorted(request.init)}
     return program_job(shapes, {}, request.workers, True, settings)
 
 

@@ -26,6 +26,7 @@ def read(
     """Return the current parameters of a job, during training or after it.
 
     All values belong to one version of θ. To read repeatedly, or to get that version, use `Client.pull`.
+    A program's tensors come in the order of the `init` that created the job, followed by its tables.
 
     Example:
         >>> import paramserver as ps

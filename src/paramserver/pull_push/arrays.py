@@ -32,6 +32,20 @@ from paramserver.worker.exchange.gradient import Gradient
 
 NO_KEYS: Keys = np.empty(0, np.int64)
 
+NO_DATA_ADVICE = (
+    "If this rank has no data for the step, call push(None). In mode sync, momentum and weight decay move θ even if "
+    "no rank has data"
+)
+
+_NO_GRADIENT_ADVICE = (
+    "Leave frozen tensors out of both init and push. For a tensor that this step has not used, zeros are safe only "
+    "with plain SGD: momentum, Adam and weight decay still move it. Models that take turns need a separate server "
+    "each, or a script; see docs/programs.md#tensors-without-a-gradient"
+)
+
+#: The method that converts a PyTorch tensor to each dtype.
+_TORCH_CONVERSIONS = {"float32": ".float()", "float64": ".double()"}
+
 #: Values by name: a dict, or pairs such as those of PyTorch's `named_parameters()`.
 Named = Mapping[str, Any] | Iterable[tuple[str, Any]]
 
@@ -73,11 +87,25 @@ def dtype_of(init: Mapping[str, Any], tables: Collection[str]) -> str:
     names_by_type = {array.dtype.name: name for name, array in arrays.items() if hasattr(array, "dtype")}
     if len(names_by_type) > 1 or not names_by_type.keys() <= {"float32", "float64"}:
         types = " and ".join(f"{name!r} is {dtype}" for dtype, name in names_by_type.items())
-        advice = "convert it, or pass dtype="
-        if any(_is_torch_tensor(init[name]) and not init[name].is_floating_point() for name in arrays):
-            advice = "pass model.named_parameters(), because the buffers in a state_dict() have no gradients"
-        raise RequestError(f"in init, {types}, but θ must be all float32 or all float64: {advice}")
+        dtype = "float64" if "float64" in names_by_type else "float32"
+        advice = _dtype_advice({name: init[name] for name in arrays}, dtype)
+        raise RequestError(f"in init, {types}, but θ must be all float32 or all float64. {advice}")
     return next(iter(names_by_type), "float64" if arrays else "float32")
+
+
+def _dtype_advice(dense: Mapping[str, Any], dtype: str) -> str:
+    """Say how to make all of `dense` have this dtype without losing a part of the model."""
+    for name in dense:
+        table = name.rpartition(".")[0]
+        if all(each in dense for each in tensor_names(table)):
+            return f"If {table!r} is an embedding table, pass tables={{{table!r}: ps.Table(dim)}}"
+    if any(_is_torch_tensor(value) and not value.is_floating_point() for value in dense.values()):
+        return (
+            f"To average whole models, call {_TORCH_CONVERSIONS[dtype]} on every entry of the state_dict(), in init "
+            "and in push. To push gradients, pass model.named_parameters(). θ then lacks buffers such as the "
+            "statistics of BatchNorm, so load the result into a worker's model and save that"
+        )
+    return f"Convert the values, or pass dtype={dtype!r}"
 
 
 def first_parameters(
@@ -181,7 +209,10 @@ def _as_unsigned(table: str, keys: Any) -> Array | None:
         return None
     for key in map(int, objects.flat):
         if not -(2**63) <= key < 2**64:
-            raise ModelError(f"the key {key} for table {table!r} has more than 64 bits: use key % 2**64")
+            raise ModelError(
+                f"the key {key} for table {table!r} has more than 64 bits. If it is a hash, use key % 2**64. "
+                "Otherwise, hash it first, so that different keys do not share a row"
+            )
     return np.array([int(key) % 2**64 for key in objects.flat], np.uint64).reshape(objects.shape)
 
 
@@ -253,8 +284,7 @@ def write_gradient(
         loss = 0.0
     elif not isinstance(samples, int | Integral) or not 1 <= int(samples) <= MAX_PROGRAM_SAMPLES:
         raise ModelError(
-            f"samples is {samples!r}, but must be a whole number from 1 to {MAX_PROGRAM_SAMPLES:,}. If this rank has "
-            "no data for the step, call push(None)"
+            f"samples is {samples!r}, but must be a whole number from 1 to {MAX_PROGRAM_SAMPLES:,}. {NO_DATA_ADVICE}"
         )
     # Convert to a Python int, because a numpy integer would promote the products to float64.
     samples = int(samples)
@@ -283,7 +313,7 @@ def _check_gradient_names(gradient: Any, tensors: Collection[str], tables: Colle
     check_names("tensor or table", gradient, dict.fromkeys([*tensors, *tables]))
     for name in tensors:
         if name not in gradient:
-            raise ModelError(f"the gradient lacks {name!r}: it needs every tensor of init, with zeros if necessary")
+            raise ModelError(f"the gradient lacks {name!r}, but needs every tensor of init. {_NO_GRADIENT_ADVICE}")
 
 
 def _checked_gradient(name: str, value: Any, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
@@ -294,19 +324,14 @@ def _checked_gradient(name: str, value: Any, shape: tuple[int, ...], dtype: np.d
     if array.shape != shape:
         raise ModelError(f"gradient {name!r} has the shape {array.shape}, but needs {shape}")
     if array.dtype != dtype:
-        raise ModelError(
-            f"gradient {name!r} has the type {array.dtype}, but θ has {dtype}: convert it with .astype('{dtype}'), or "
-            "create the job with another dtype"
-        )
+        method = _TORCH_CONVERSIONS[dtype.name] if _is_torch_tensor(value) else f".astype('{dtype}')"
+        raise ModelError(f"gradient {name!r} has the type {array.dtype}, but θ has {dtype}: convert it with {method}")
     return array
 
 
 def _converted_gradient(name: str, value: Any) -> Array:
     if value is None:
-        raise ModelError(
-            f"gradient {name!r} is None. Call backward() first, and leave frozen parameters out of init and push. If "
-            "this step has not used the parameter, push zeros"
-        )
+        raise ModelError(f"gradient {name!r} is None. Call backward() first. {_NO_GRADIENT_ADVICE}")
     if _is_torch_tensor(value) and isinstance(value, sys.modules["torch"].nn.Parameter):
         raise ModelError(f"gradient {name!r} is a parameter of the model: push its .grad")
     return _as_numeric_array(f"gradient {name!r}", value)

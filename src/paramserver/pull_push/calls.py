@@ -13,6 +13,7 @@ import grpc
 
 from paramserver.client.connection.pulled import assemble
 from paramserver.client.connection.retry import RetryPolicy, open_channel
+from paramserver.pull_push import held_jobs
 from paramserver.pull_push.arrays import select_rows
 from paramserver.pull_push.forks import check_not_forked
 from paramserver.v1 import paramserver_pb2 as pb
@@ -103,6 +104,7 @@ class Calls:
         """Create or join a job, and return its id and its settings. Wait if somebody else has to create it."""
         job_json = "" if job is None else job.to_json()
         request = pb.OpenProgramRequest(name=name, job_json=job_json, user=user_and_host(), finished_ok=finished_ok)
+        request.held_job_ids.extend(held_jobs.ids())
         response = self.retry(lambda: self._call(lambda: self._stub.OpenProgram(request)), NotReady)
         return response.job_id, Job.from_json(response.job_json)
 

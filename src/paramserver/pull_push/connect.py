@@ -98,7 +98,8 @@ def connect(
         **settings: keys of a job, such as `learning_rate`, `optimizer` and `mode`; see docs/programs.md#settings.
 
     Raises:
-        RequestError: if an argument is invalid or differs from the job's, the rank is taken, or the job has ended.
+        RequestError: if an argument is invalid or differs from the job's, the rank is taken, the job has ended, or it
+            would wait for another job to which this thread is connected.
         Unreachable: if no server answers within `timeout_s`.
     """
     check_may_start("connect()")

@@ -11,7 +11,9 @@ from typing import Self, SupportsFloat
 import numpy as np
 from numpy.typing import ArrayLike
 
+from paramserver.pull_push import held_jobs
 from paramserver.pull_push.arrays import (
+    NO_DATA_ADVICE,
     NO_KEYS,
     Named,
     by_name,
@@ -21,11 +23,12 @@ from paramserver.pull_push.arrays import (
     write_gradient,
 )
 from paramserver.pull_push.calls import Calls
+from paramserver.pull_push.environment import how_to_rename
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.pull_push.step_source import StepSource, is_same_step
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError, RolledBack
-from paramserver.wire.job.program import layout_of, ranks_may_leave, tables_of, why_invalid_push
+from paramserver.wire.job.program import ranks_may_leave, tables_of, tensor_order, why_invalid_push
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
@@ -67,8 +70,7 @@ class Connection:
         self._job = job
         self._has_rank = rank is not None
         self._tables = tables_of(job)
-        #: The names of the dense tensors, in the order in which the program has given them.
-        self._tensor_order = [tensor.name for tensor in layout_of(job).tensors] if init is None else list(init)
+        self._tensor_order = tensor_order(job)
         self._init = init
         self._may_repeat = may_repeat
         #: The keys of the last pull from each table. A push usually has the same ones.
@@ -86,6 +88,7 @@ class Connection:
         self._has_looped = self._has_finished = self._is_closed = False
         self._source.wait_until_joined()
         atexit.register(self._abort)
+        held_jobs.hold(self, job_id)
 
     @property
     def reason(self) -> str:
@@ -110,7 +113,7 @@ class Connection:
         while (step := self._current_step()) is not None:
             number = self._step_number(step.assignment)
             if self._yielded_at is not None:
-                raise RequestError(f"step {number} was not pushed. If this rank has no data for it, call push(None)")
+                raise RequestError(f"step {number} was not pushed. {NO_DATA_ADVICE}")
             self.rank = step.assignment.shard
             self._yielded_at = time.perf_counter()
             self._pulled_version = None
@@ -125,7 +128,7 @@ class Connection:
         if step.assignment.step or (step.version and not self._has_rank):
             number = self._step_number(step.assignment)
             verb = "continuing" if self._has_rank else "joining the run"
-            self._source.warn(f"{verb} at step {number}. To start a new run instead, choose another name")
+            self._source.warn(f"{verb} at step {number}. To start a new run instead, {how_to_rename()}")
         elif self._has_different_init(step):
             self._source.warn("init is ignored, because the job already has other values. To use it, choose a new name")
         if not step.is_in_round:
@@ -151,8 +154,9 @@ class Connection:
             rows: integer keys of any shape, by the name of their table. A step may pull rows any number of times.
 
         Returns:
-            The tensors by name, with the shapes of `init`. With `rows`, only an array of the shape
-            `(*keys.shape, dim)` for each table. All have the dtype of `init`, unless the job sets `dtype`.
+            The tensors by name, with the shapes and in the order of the `init` that created the job. With `rows`, only
+            an array of the shape `(*keys.shape, dim)` for each table. All have the dtype of `init`, unless the job sets
+            `dtype`.
 
         Raises:
             JobFailed: if the job fails, or the server has lost it.
@@ -339,12 +343,15 @@ class Connection:
         self._is_closed = True
         self._step = None
         atexit.unregister(self._abort)
+        held_jobs.release(self)
         self._source.close(reason)
         self._calls.close()
 
     def _check_open(self) -> None:
         if self._is_closed:
             raise RequestError("the connection is closed: use it inside its `with` block, or get θ with ps.read")
+        # The program may have handed the connection to another thread.
+        held_jobs.hold(self, self._job_id)
 
     def _current_step(self) -> Step | None:
         """Return the step that is not pushed yet, or else wait for the next; None if the job has ended."""

@@ -34,6 +34,16 @@ def is_launched() -> bool:
     return bool(os.environ.get(PROGRAM_VARIABLE))
 
 
+def how_to_rename() -> str:
+    """Return the advice for giving the job another name, which starts a new run."""
+    return "add --name NEW to `paramserver launch`, before the file" if is_launched() else "choose another name"
+
+
+def how_to_reconnect() -> str:
+    """Return the advice for joining the job again. A launched process can call `connect` only once."""
+    return "repeat the `paramserver launch` command" if is_launched() else "leave the `with` block and connect again"
+
+
 def check_may_connect(address: Server | None) -> None:
     """Refuse a call of `connect` that does not fit the way in which `paramserver launch` has started this process."""
     if os.environ.get(JOB_VARIABLE):
@@ -46,7 +56,8 @@ def check_may_connect(address: Server | None) -> None:
     if address not in (None, chosen_address(None)):
         raise RequestError(
             f"address is {address!r:.80}, but `paramserver launch` has started a server for this program: leave out "
-            "the address, the name, rank and workers, as in ps.connect(init=…, steps=…)"
+            "the address, the name, rank and workers, as in ps.connect(init=…, steps=…). Choose each process's data "
+            "by server.rank and server.workers"
         )
     if _has_connected:
         # A second call would find the finished job of the first, and return its result without training.

@@ -85,7 +85,8 @@ class Client(ControlClient):
         """Return the parameters of a job by name, and their version. You can call this during training.
 
         The tensors have the shapes that `init` gave them, and the job's dtype. Only the weights of a built-in linear
-        model can be float64 in a float32 job.
+        model can be float64 in a float32 job. A program's tensors come in the order of the `init` that created the job,
+        followed by its tables.
 
         `rows` maps table names to integer keys of any shape. The server then sends only those rows, and the result
         has one array of shape `(*keys.shape, dim)` for each table.

@@ -13,7 +13,8 @@ from paramserver.training.client import RunClient
 from paramserver.training.directory.files import result_entry, wrap_disk_errors
 from paramserver.training.directory.program_versions import ProgramVersion
 from paramserver.wire.errors import JobFailed, RequestError
-from paramserver.wire.tensors.layout import theta_sha256
+from paramserver.wire.job.program import tensor_order
+from paramserver.wire.tensors.layout import reordered, theta_sha256
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +74,7 @@ def export_from_snapshot(version: ProgramVersion, is_interrupted: bool) -> dict[
     file = version.prepare_result()
     tables = snapshot.parameters.tables
     with wrap_disk_errors(version.run):
-        theta = theta_of(snapshots, best=False, path=file)
+        theta = reordered(theta_of(snapshots, best=False, path=file), tensor_order(snapshot.job))
     if not tables:
         write_theta(file, theta)
     entries = {"status": status, "version": snapshot.version, "theta_sha256": theta_sha256(theta)}

@@ -86,6 +86,12 @@ def layout_of(job: Job) -> Layout:
     return Layout(sorted(job.program.tensors.items()), job.train.dtype)
 
 
+def tensor_order(job: Job) -> list[str]:
+    """Return the names of a program's dense tensors, in the order in which callers get them."""
+    assert job.program is not None
+    return list(job.program.tensors)
+
+
 def tables_of(job: Job) -> dict[str, Table]:
     """Return the tables of a program, in the order of the layout."""
     assert job.program is not None

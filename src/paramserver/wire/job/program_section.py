@@ -34,7 +34,8 @@ class TableShape(Section):
 class ProgramSection(Section):
     """What the workers of a program must agree on, besides the other keys of the job."""
 
-    #: The shape of each dense tensor. The flat vector has them in the order of their names.
+    #: The shape of each dense tensor, in the order of the `init` that created the job. Callers get them in this order,
+    #: but the flat vector has them in the order of their names.
     tensors: dict[str, Annotated[list[int], Field(fail_fast=True)]]
     tables: dict[str, TableShape]
     #: Whether each worker has a rank and its own data. Otherwise the workers are interchangeable.

@@ -181,6 +181,11 @@ def is_finite(values: Array, squares: Callable[[Array], float] | None = None) ->
     return math.isfinite(total) or bool(np.isfinite(values).all())
 
 
+def reordered(theta: Mapping[str, Array], first: Iterable[str]) -> dict[str, Array]:
+    """Return θ with the tensors named in `first` at the front, in that order. Names that θ lacks are skipped."""
+    return {name: theta[name] for name in (*first, *theta) if name in theta}
+
+
 def theta_sha256(theta: Mapping[str, NDArray[Any]]) -> str:
     """Return the SHA-256 of named tensors in hexadecimal.
 

@@ -1,0 +1,24 @@
+"""Which thread uses each open connection, so that a server can refuse a job that would wait for its own thread."""
+
+from __future__ import annotations
+
+import threading
+
+#: For each open connection, the thread that used it last, and the id of its job.
+_holders: dict[object, tuple[threading.Thread, str]] = {}
+
+
+def hold(connection: object, job_id: str) -> None:
+    """Record that this thread now uses a connection."""
+    _holders[connection] = threading.current_thread(), job_id
+
+
+def release(connection: object) -> None:
+    """Forget a connection that is closed."""
+    _holders.pop(connection, None)
+
+
+def ids() -> list[str]:
+    """Return the ids of the jobs whose connections this thread uses, on any server."""
+    # Iterate over a copy, because other threads may connect meanwhile.
+    return sorted({job_id for thread, job_id in _holders.copy().values() if thread is threading.current_thread()})
