@@ -239,6 +239,15 @@ def test_an_edited_program_is_a_new_run_and_undoing_the_edit_brings_the_old_one_
     assert total(tmp_path) == 5
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("last_line", ["", "typo"], ids=["from the server", "from a snapshot"])
+def test_the_result_has_the_order_of_init(tmp_path: Path, last_line: str) -> None:
+    launch(tmp_path, COUNTING.replace('{"w"', '{"z": 1.0, "a": 2.0, "w"') + last_line, "--program")
+    [file] = tmp_path.glob("runs/count/programs/*/result/theta.npz")
+    with np.load(file) as theta:
+        assert list(theta.items()) == [("z", -4), ("a", -8), ("w", 5)]
+
+
 WITH_TABLE = COUNTING.replace("steps=5", 'tables={"t": ps.Table(1)}, steps=5').replace(
     "-UNIT", '-UNIT, "t": ([7], [[-1.0]])'
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from typing import Any
 
 import pytest
 
@@ -11,6 +12,11 @@ import paramserver as ps
 from paramserver.wire.errors import NotReady
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.servers import start
+
+
+@pytest.fixture
+def torch() -> Any:
+    return pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 
 @pytest.fixture(scope="module")

@@ -14,11 +14,6 @@ from paramserver.pull_push.arrays import checked_keys
 from tests.support.workloads.counting import ONE, connect, in_thread
 
 
-@pytest.fixture
-def torch() -> Any:
-    return pytest.importorskip("torch", reason="needs PyTorch: make test-all")
-
-
 @pytest.mark.parametrize(
     "keys", [[5, 2**63 + 1], [[-1, 2**64 - 2], [0, -(2**63)]], (np.uint64(2**63 + 1), np.int64(-3)), 2**64 - 1]
 )

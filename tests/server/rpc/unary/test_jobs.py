@@ -42,6 +42,11 @@ def test_ranks_that_create_at_once_share_one_job_and_other_settings_are_refused(
     assert w_of(job.pull()) == [-3.5, -1]
 
 
+def test_the_tensors_have_the_order_of_their_names(control: Control) -> None:
+    job = UnaryJob(control, workers=1).create(init={name: tensor([1, 1]) for name in "gcahebfd"})
+    assert "".join(ps.read(control.address, job.name)) == "abcdefgh"
+
+
 def test_a_finished_name_is_an_error_and_keeps_its_result(control: Control) -> None:
     job = UnaryJob(control, workers=1, steps=1).create()
     pulled = job.step(0, [1, 2])
