@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import threading
 
-#: For each open connection, the thread that used it last, and the id of its job.
-_holders: dict[object, tuple[threading.Thread, str]] = {}
+#: By the `id()` of each open connection: the thread that used it last, and the id of its job.
+_holders: dict[int, tuple[threading.Thread, str]] = {}
 
 
 def hold(connection: object, job_id: str) -> None:
     """Record that this thread now uses a connection."""
-    _holders[connection] = threading.current_thread(), job_id
+    _holders[id(connection)] = threading.current_thread(), job_id
 
 
 def release(connection: object) -> None:
     """Forget a connection that is closed."""
-    _holders.pop(connection, None)
+    _holders.pop(id(connection), None)
 
 
 def ids() -> list[str]:
