@@ -263,7 +263,13 @@ def program_cells() -> Iterator[pytest.param]:
 @pytest.mark.parametrize(("number", "transport", "partitions", "recovery", "has_ranks"), list(program_cells()))
 @pytest.mark.ci
 def test_a_program_gives_the_bits_of_the_reference(
-    tmp_path: Path, number: int, transport: str, partitions: int, recovery: str, has_ranks: bool
+    tmp_path: Path,
+    number: int,
+    transport: str,
+    partitions: int,
+    recovery: str,
+    has_ranks: bool,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     feature = FEATURES[number]
     job, faults = make_job(feature, 1), Faults(feature, recovery, number % partitions)
@@ -275,6 +281,7 @@ def test_a_program_gives_the_bits_of_the_reference(
     assert theta_sha256(loop.theta) == outcome.theta_sha256 == outcome.best[1]
     digest = theta_sha256(program.with_model_names(loop.theta))
     assert_matches_reference(outcome._replace(theta_sha256=digest, best=(outcome.best[0], digest)), number, True)
+    assert not re.search("diverged|stalled|the minimum|never pushed|init is ignored|has no effect", caplog.text)
     assert_setup_was_used(loop, faults, transport)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import numpy as np
@@ -121,7 +121,7 @@ EXPLODING: dict[str, tuple[Model, int | None]] = {
 @pytest.mark.parametrize("case", EXPLODING)
 def test_a_mended_program_continues_from_an_exploded_theta_only_on_request(address: str, case: str) -> None:
     model, crashes_at = EXPLODING[case]
-    with suppress() if crashes_at else pytest.raises(NotFinite, match=ADVICE):
+    with nullcontext() if crashes_at else pytest.raises(NotFinite, match=ADVICE):
         train(address, case, model, crashes_at)
     before = ps.read(address, case)["w"]
     with pytest.raises(ps.RequestError, match=REFUSAL):
@@ -206,3 +206,9 @@ def test_a_search_that_gets_more_steps_loses_its_warning(address: str) -> None:
     assert "set steps=30" in warning
     assert not train(address, "short", model, optimizer="lbfgs", steps=30)
     assert ps.read(address, "short")["w"] == pytest.approx(2)
+
+
+@pytest.mark.parametrize("mode", ["async", "ssp"])
+def test_a_setting_of_another_mode_is_named(address: str, caplog: pytest.LogCaptureFixture, mode: str) -> None:
+    train(address, f"unused-{mode}", line(SCALED), steps=1, mode=mode, staleness=1)
+    assert ("staleness has no effect" in caplog.text) == (mode == "async")

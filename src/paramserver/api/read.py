@@ -28,8 +28,9 @@ def read(
 ) -> dict[str, Array]:
     """Return the current parameters of a job, during training or after it.
 
-    All values belong to one version of θ. To read repeatedly, or to get that version, use `Client.pull`. If the job
-    has failed or has other warnings about its result, each is logged once.
+    All values belong to one version of θ. To read repeatedly, or to get that version, use `Client.pull`.
+    A program's tensors come in the order of the `init` that created the job, followed by its tables.
+    Warnings about the result, such as a divergence or a failure, are logged once.
 
     Example:
         >>> import paramserver as ps

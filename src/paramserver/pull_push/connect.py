@@ -108,8 +108,8 @@ def connect(
         **settings: keys of a job, such as `learning_rate`, `optimizer` and `mode`; see docs/programs.md#settings.
 
     Raises:
-        RequestError: if an argument is invalid or differs from the job's, the rank is taken, the job has ended,
-            or its θ has exploded; see docs/programs.md#warnings.
+        RequestError: if an argument is invalid or differs from the job's, the rank is taken, the job has ended or
+            exploded (see docs/programs.md#warnings), or it would wait for another job of this thread.
         Unreachable: if no server answers within `timeout_s`.
     """
     check_may_start("connect()")
@@ -132,7 +132,7 @@ def connect(
             job_id, job = _join_by_name(calls, name, rank, workers, settings, finished_ok)
             if not repeat:
                 _check_steps_count_once(rank, settings_of(job))
-            initial_theta = dense = None
+            initial_theta = None
         else:
             init = by_name("init", {} if init is None else init)
             tables = {} if tables is None else tables
@@ -147,7 +147,7 @@ def connect(
         identity = _identity(job_id, job, rank, repeat, initial_theta)
         session = SessionThread(address, job, identity, initial_theta, timeout_s)
         on_error.callback(session.close)
-        connection = Connection(calls, session, name, job_id, job, rank, dense, repeat)
+        connection = Connection(calls, session, name, job_id, job, rank, repeat)
         on_error.pop_all()
     note_connected()
     return connection
@@ -165,9 +165,13 @@ def _check_steps_count_once(rank: int | None, settings: Mapping[str, Any]) -> No
 
 
 def _open(calls: Calls, name: str, requested: Job, finished_ok: bool) -> tuple[str, Job]:
-    """Create or join a job, and return its id and its settings. Warn if it keeps other operational settings."""
+    """Create or join a job, and return its id and its settings. Warn of settings that are not used."""
     job_id, job = calls.open(name, with_code_versions(requested), finished_ok)
     for key in KEYS:
+        if not job.has_effect(key) and requested.value_of(key) != key.default:
+            log.warning(
+                "job %s: %s has no effect in mode %s; see docs/job-file.md#train", name, key.name, job.train.mode
+            )
         if key.declared.changes is OPERATION and (value := job.value_of(key)) != requested.value_of(key):
             why = "to change it, its owner must connect while no other worker is connected"
             if requested.value_of(key) == "none":

@@ -11,7 +11,9 @@ from typing import Self, SupportsFloat
 import numpy as np
 from numpy.typing import ArrayLike
 
+from paramserver.pull_push import held_jobs
 from paramserver.pull_push.arrays import (
+    NO_DATA_ADVICE,
     NO_KEYS,
     Named,
     by_name,
@@ -21,11 +23,18 @@ from paramserver.pull_push.arrays import (
     write_gradient,
 )
 from paramserver.pull_push.calls import Calls
+from paramserver.pull_push.environment import how_to_rename
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.pull_push.step_source import StepSource, is_same_step
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotFinite, NotReady, ParamserverError, RequestError, RolledBack
-from paramserver.wire.job.program import explain_ignored_init, layout_of, ranks_may_leave, tables_of, why_invalid_push
+from paramserver.wire.job.program import (
+    explain_ignored_init,
+    ranks_may_leave,
+    tables_of,
+    tensor_order,
+    why_invalid_push,
+)
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import DIVERGED
 from paramserver.wire.tensors.layout import Array, magnitude
@@ -58,7 +67,6 @@ class Connection:
         job_id: str,
         job: Job,
         rank: int | None,
-        init: Mapping[str, Array] | None,
         may_repeat: bool,
     ) -> None:
         self.rank = rank
@@ -68,8 +76,7 @@ class Connection:
         self._job = job
         self._has_rank = rank is not None
         self._tables = tables_of(job)
-        #: The names of the dense tensors, in the order in which the program has given them.
-        self._tensor_order = [tensor.name for tensor in layout_of(job).tensors] if init is None else list(init)
+        self._tensor_order = tensor_order(job)
         #: The hash of rank 0's `init`; empty for other workers.
         self._init_sha256 = session.identity.init_sha256 if rank == 0 else ""
         self._may_repeat = may_repeat
@@ -90,6 +97,7 @@ class Connection:
         self._has_looped = self._has_finished = self._is_closed = False
         self._source.wait_until_joined()
         atexit.register(self._abort)
+        held_jobs.hold(self, job_id)
 
     @property
     def reason(self) -> str:
@@ -119,7 +127,7 @@ class Connection:
         while (step := self._current_step()) is not None:
             number = self._step_number(step.assignment)
             if self._yielded_at is not None:
-                raise RequestError(f"step {number} was not pushed. If this rank has no data for it, call push(None)")
+                raise RequestError(f"step {number} was not pushed. {NO_DATA_ADVICE}")
             self.rank = step.assignment.shard
             self._yielded_at = time.perf_counter()
             self._pulled_version = None
@@ -135,7 +143,7 @@ class Connection:
         if step.assignment.step or (step.version and not self._has_rank):
             number = self._step_number(step.assignment)
             verb = "continuing" if self._has_rank else "joining the run"
-            self._source.warn(f"{verb} at step {number}. To start a new run instead, choose another name")
+            self._source.warn(f"{verb} at step {number}. To start a new run instead, {how_to_rename()}")
         if not step.is_in_round:
             # Request the step again with a fresh θ: its θ may have gone stale while the program loaded its data.
             self._source.give_back(step)
@@ -146,7 +154,7 @@ class Connection:
         if self._init_sha256:
             progress = self._source.end or self._calls.poll_with_retries(self._job_id, ())
             if progress.init_sha256 not in ("", self._init_sha256):
-                self._source.warn(explain_ignored_init(self._job))
+                self._source.warn(explain_ignored_init(self._job, how_to_rename()))
 
     def pull(self, rows: Mapping[str, ArrayLike] | None = None) -> dict[str, Array]:
         """Return a copy of θ: in mode sync that of the step, and otherwise the current one.
@@ -157,8 +165,9 @@ class Connection:
             rows: integer keys of any shape, by the name of their table. A step may pull rows any number of times.
 
         Returns:
-            The tensors by name, with the shapes of `init`. With `rows`, only an array of the shape
-            `(*keys.shape, dim)` for each table. All have the dtype of `init`, unless the job sets `dtype`.
+            The tensors by name, with the shapes and in the order of the `init` that created the job. With `rows`, only
+            an array of the shape `(*keys.shape, dim)` for each table. All have the dtype of `init`, unless the job sets
+            `dtype`.
 
         Raises:
             JobFailed: if the job fails, or the server has lost it.
@@ -368,12 +377,15 @@ class Connection:
         self._is_closed = True
         self._step = None
         atexit.unregister(self._abort)
+        held_jobs.release(self)
         self._source.close(reason)
         self._calls.close()
 
     def _check_open(self) -> None:
         if self._is_closed:
             raise RequestError("the connection is closed: use it inside its `with` block, or get θ with ps.read")
+        # The program may have handed the connection to another thread.
+        held_jobs.hold(self, self._job_id)
 
     def _current_step(self) -> Step | None:
         """Return the step that is not pushed yet, or else wait for the next; None if the job has ended."""

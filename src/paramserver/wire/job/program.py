@@ -86,6 +86,12 @@ def layout_of(job: Job) -> Layout:
     return Layout(sorted(job.program.tensors.items()), job.train.dtype)
 
 
+def tensor_order(job: Job) -> list[str]:
+    """Return the names of a program's dense tensors, in the order in which callers get them."""
+    assert job.program is not None
+    return list(job.program.tensors)
+
+
 def tables_of(job: Job) -> dict[str, Table]:
     """Return the tables of a program, in the order of the layout."""
     assert job.program is not None
@@ -117,14 +123,14 @@ def takes_any_init(job: Job) -> bool:
     return job.program is not None and (job.train.mode != "sync" or job.train.backup_workers > 0)
 
 
-def explain_ignored_init(job: Job) -> str:
+def explain_ignored_init(job: Job, how_to_rename: str = "choose another name") -> str:
     """Return the warning for a rank 0 whose `init` differs from the job's first θ."""
     if takes_any_init(job) and job.data.shards > 1:
         return (
             "this rank's init is ignored, because the job took the first init that arrived, which had other values. "
             "To use it, start a new run in which the other ranks pass the same init, or neither init nor tables"
         )
-    return "init is ignored, because the job already has other values. To use it, choose a new name"
+    return f"init is ignored, because the job already has other values. To use it, {how_to_rename}"
 
 
 def heartbeat_interval_s(job: Job) -> float:

@@ -6,7 +6,7 @@ import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.support.processes.cluster import DEADLINE_S, Control
-from tests.support.server.unary_job import UnaryJob, refused, w_of
+from tests.support.server.unary_job import UnaryJob, refused, tensor, w_of
 
 
 def test_in_sync_pull_is_the_barrier_and_ranks_are_weighted_by_their_samples(control: Control) -> None:
@@ -140,3 +140,13 @@ def test_a_result_that_overflows_fails_the_job_for_a_waiting_rank(control: Contr
         waiting.result()
     with refused("ABORTED"):
         job.pull()
+
+
+def test_plain_calls_get_the_warnings(control: Control) -> None:
+    job = UnaryJob(control, "warned", mode="async").create(rank=1)
+    assert not job.start_create().result().warning
+    assert "init is ignored" in job.start_create(init={"w": tensor([7, 7])}).result().warning
+    for step in range(10):
+        job.step(0, [10**step, 0])
+    assert job.pull(0).warnings == job.pull().warnings
+    assert job.pull().warnings[0].startswith("the run diverged")
