@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from fnmatch import fnmatchcase
 
 import numpy as np
 
@@ -15,6 +14,7 @@ from paramserver.models.model import (
     check_predictions,
 )
 from paramserver.wire.errors import ModelError
+from paramserver.wire.job.parameter_checks import check_settings
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import Table
 from paramserver.worker.data.job_data import JobData
@@ -28,6 +28,7 @@ def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batc
 
     Raises:
         ModelError: if the model fails, or does not suit the data or the job.
+        JobError: if a setting does not suit θ.
     """
     job = data.job
     earlier = data.earlier_model
@@ -38,7 +39,8 @@ def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batc
     if data.stats.layout.hashed:
         batch = replace(batch, columns=len(data.stats.columns))
     initial = data.dataset.initial_parameters(rng, batch, data.stats)
-    _check_settings(job, model, tables, initial)
+    _check_needs_of_model(job, model, tables, initial)
+    check_settings(job, [name for name in initial if name not in tables], tables)
     needs_all_rows = not tables.keys().isdisjoint(initial)
     if not tables:
         check_predictions(model, initial, batch)
@@ -47,8 +49,8 @@ def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batc
     return with_tables_apart(tables, initial), needs_all_rows
 
 
-def _check_settings(job: Job, model: Model, tables: dict[str, Table], initial: Params) -> None:
-    """Reject job settings that are incompatible with the model's tensors."""
+def _check_needs_of_model(job: Job, model: Model, tables: dict[str, Table], initial: Params) -> None:
+    """Check that the job keeps the rows that the model computes, and averages the tensors that it asks for."""
     server = job.server
     if (server.table_max_rows or server.table_max_age) and (prefilled := sorted(initial.keys() & tables.keys())):
         key = "table_max_rows" if server.table_max_rows else "table_max_age"
@@ -65,9 +67,3 @@ def _check_settings(job: Job, model: Model, tables: dict[str, Table], initial: P
             f'groups=[{{"tensors": {not_averaged}, "average": True}}] (in a job file: optimizer.groups = '
             f"[{{ tensors = {not_averaged}, average = true }}])"
         )
-    known = [*dict.fromkeys([*initial, *tables])]
-    for group in job.optimizer.groups:
-        if not any(fnmatchcase(name, pattern) for pattern in group.tensors for name in known):
-            raise ModelError(
-                f"optimizer.groups: no tensor is named like {', '.join(group.tensors)}; found: {', '.join(known)}"
-            )

@@ -19,6 +19,7 @@ from paramserver.tabular.warm_start import open_start_at
 from paramserver.wire.errors import JobError, ParamserverError
 from paramserver.wire.job.file_names import is_url
 from paramserver.wire.job.keywords import Sections, keyword_of
+from paramserver.wire.job.optimizer_section import without_other_schedules
 from paramserver.wire.job.schema import KEYS, LENGTH_KEYS, Job, OnlineSection
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.job.setting import LBFGS, ONLINE, Kind
@@ -282,7 +283,8 @@ def _inherit_optimizer(sections: Sections, earlier: Job) -> str:
     train["local_update"] = "gradient"
     train.setdefault("reduce", earlier.train.reduce)
     inherited = earlier.optimizer.model_dump(exclude_defaults=True) | {"name": earlier.optimizer.name}
-    optimizer.update(inherited | optimizer)
+    schedule = optimizer.get("schedule", earlier.optimizer.schedule)
+    optimizer.update(without_other_schedules(inherited, schedule) | optimizer)
     return "start, which names a model that was trained on batches"
 
 

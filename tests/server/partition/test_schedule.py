@@ -48,7 +48,7 @@ def test_a_cosine_schedule_of_one_update_uses_the_full_rate() -> None:
 
 @pytest.mark.parametrize("schedule", ["constant", "step", "cosine"])
 def test_warm_up_rises_linearly_to_the_full_rate(schedule: str) -> None:
-    found = rates(20, learning_rate=0.8, schedule=schedule, warmup_steps=4, decay_steps=5)
+    found = rates(20, learning_rate=0.8, schedule=schedule, warmup_steps=4, decay_steps=5 if schedule == "step" else 0)
     assert found[:4] == pytest.approx([0.2, 0.4, 0.6, 0.8], rel=1e-15)
     assert found[3] == 0.8
     assert max(found) == 0.8
@@ -65,8 +65,8 @@ def test_the_rate_is_positive_rises_in_warm_up_and_never_after(total: int, warmu
         learning_rate=0.1,
         schedule=schedule,
         warmup_steps=warmup,
-        decay_steps=7,
-        final_learning_rate=0.001,
+        decay_steps=7 if schedule == "step" else 0,
+        final_learning_rate=0.001 if schedule == "cosine" else 0.0,
     )
     top = min(max(warmup, 1), total)
     assert all(0 < rate <= 0.1 for rate in found)

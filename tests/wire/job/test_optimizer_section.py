@@ -37,7 +37,7 @@ def test_an_option_of_another_optimizer_is_refused_with_the_valid_options() -> N
         ({"name": "ftrl", "beta": 0.0}, "beta"),
         ({"name": "ftrl", "schedule": "cosine"}, "'cosine'"),
         ({"name": "ftrl", "warmup_steps": 3}, "warmup_steps = 3"),
-        ({"learning_rate": 0.1, "final_learning_rate": 0.2}, "final_learning_rate = 0.2"),
+        ({"schedule": "cosine", "final_learning_rate": 0.2}, "final_learning_rate = 0.2 is above"),
         ({"name": "rmsprop", "rho": 1.0}, "rho"),
     ],
 )

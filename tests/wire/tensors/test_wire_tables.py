@@ -108,7 +108,7 @@ def test_names_must_differ_from_each_other_and_from_tensors() -> None:
 def test_options_that_tables_do_not_support_are_named(section: str, options: dict[str, Any], named: str) -> None:
     base = {"task": {"use": "m"}, "data": {"source": "d"}}
     check_job(Job.from_dict(base), ["w"])
-    with pytest.raises(JobError, match=named):
+    with pytest.raises(JobError, match=rf"^{named} = ([^:,]+|'\S+') cannot be combined with a model"):
         check_job(Job.from_dict(base | {section: options}), ["w"])
 
 

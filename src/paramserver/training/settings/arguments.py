@@ -40,7 +40,7 @@ from paramserver.wire.errors import DataError, JobError, ModelError, RequestErro
 from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.keywords import KEYWORDS, Sections, add_keywords, to_job_value
 from paramserver.wire.job.methods import METHODS
-from paramserver.wire.job.optimizer_section import OptimizerSection
+from paramserver.wire.job.optimizer_section import OptimizerSection, without_other_schedules
 from paramserver.wire.job.schema import LENGTH_KEYS, SECTIONS, Job, named_arrays
 from paramserver.wire.job.setting import MODEL
 from paramserver.wire.tensors.layout import theta_sha256
@@ -88,6 +88,8 @@ class Arguments:
         if isinstance(model, Job):
             self._sections = model.model_dump(exclude_unset=True, exclude={"project"})
             self._forget_options(model.optimizer.name, settings.get("optimizer"))
+            if schedule := settings.get("schedule"):
+                self._sections["optimizer"] = without_other_schedules(self._section("optimizer"), schedule)
         elif isinstance(model, str) or callable(model) or hasattr(model, "init"):
             self._set("task", "use", model)
         else:

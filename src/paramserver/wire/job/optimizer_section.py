@@ -94,6 +94,9 @@ OPTIMIZERS = {
 #: A user's class has its options in its code.
 _CUSTOM_OPTIMIZER = OptimizerRecord({}, None)
 
+#: The schedule that each of these keys belongs to.
+SCHEDULE_OPTIONS = {"decay_steps": "step", "decay_rate": "step", "final_learning_rate": "cosine"}
+
 if TYPE_CHECKING:
     OptimizerName = str
 else:
@@ -115,6 +118,11 @@ def fill_in_optimizer(keys: dict[str, Any], model: Literal["own", "linear", "net
         keys.setdefault(option, default)
 
 
+def without_other_schedules(keys: Mapping[str, Any], schedule: Any) -> dict[str, Any]:
+    """Return the keys of a section `optimizer` without the options of schedules other than this one."""
+    return {key: value for key, value in keys.items() if SCHEDULE_OPTIONS.get(key) in (None, schedule)}
+
+
 def _option(default: float | bool, **bounds: Any) -> Any:
     """Return the field of an option. Optimizers whose records do not list the option allow only `default`."""
     return setting(default, RESULT, JOB | PROGRAM | PRIVATE, SERVER, is_option=True, **bounds)
@@ -125,7 +133,7 @@ class TensorGroup(Section):
 
     #: Names of tensors and tables, in which `*` stands for any characters.
     tensors: list[str] = Field(min_length=1, fail_fast=True)
-    #: Follows the same schedule as the section's learning rate.
+    #: The section's whole schedule, including `final_learning_rate`, is scaled to this rate.
     learning_rate: float | None = Field(default=None, gt=0)
     weight_decay: float | None = Field(default=None, ge=0)
     #: The tensors are not optimised: an update replaces them by the mean of the values that the workers computed, such
@@ -139,10 +147,19 @@ class TensorGroup(Section):
         return self
 
 
+class GroupMatches(NamedTuple):
+    """The result of matching groups against the names of tensors."""
+
+    #: The index of each tensor's first matching group; the number of groups if there is none.
+    group_numbers: dict[str, int]
+    #: One matching tensor for each pattern that has any.
+    examples: dict[str, str]
+
+
 class OptimizerSection(SettingsSection):
     """The optimizer on the server, its learning-rate schedule and gradient clipping.
 
-    Options that the optimizer does not have must keep their defaults.
+    Options that the optimizer or the schedule does not have must keep their defaults.
     """
 
     #: The update rule. For your own class, see docs/extending.md#optimizer.
@@ -200,6 +217,13 @@ class OptimizerSection(SettingsSection):
             raise ValueError("nesterov = true needs momentum above 0")
         if self.schedule == "step" and self.decay_steps == 0:
             raise ValueError("schedule = 'step' needs decay_steps, the number of steps between two decays")
+        for option, schedule in SCHEDULE_OPTIONS.items():
+            value = getattr(self, option)
+            if self.schedule != schedule and value != self.default_of(option):
+                raise ValueError(
+                    f"{option} = {value} needs schedule = {schedule!r}, found {self.schedule!r}: set that schedule, "
+                    f"or leave out {option}"
+                )
         if self.final_learning_rate > self.learning_rate:
             raise ValueError(
                 f"final_learning_rate = {self.final_learning_rate} is above"
@@ -232,7 +256,12 @@ class OptimizerSection(SettingsSection):
         return record_of(self.name)
 
     def groups_of(self, tensors: Collection[str]) -> dict[str, TensorGroup | None]:
-        """Return the group of each tensor, which is the first that matches; None if none does.
+        """Return the group of each tensor, which is the first that matches; None if none does."""
+        groups = [*self.groups, None]
+        return {name: groups[number] for name, number in self.match_groups(tensors).group_numbers.items()}
+
+    def match_groups(self, tensors: Collection[str]) -> GroupMatches:
+        """Match the patterns of all groups against the names of tensors.
 
         Raises:
             JobError: if matching could take more than about a second.
@@ -251,11 +280,12 @@ class OptimizerSection(SettingsSection):
                 f"{len(tensors):,} tensors: use fewer, or list the exact names"
             )
         numbers = {name: first_group.get(name, len(self.groups)) for name in tensors}
+        examples = {name: name for name in tensors if name in first_group}
         for pattern, number in patterns.items():
             for name in filter(re.compile(translate(pattern)).match, tensors):
                 numbers[name] = min(numbers[name], number)
-        groups = [*self.groups, None]
-        return {name: groups[number] for name, number in numbers.items()}
+                examples[pattern] = name
+        return GroupMatches(numbers, examples)
 
     def averaged(self, tensors: Iterable[str]) -> frozenset[str]:
         """Return the names of those tensors that are averaged."""

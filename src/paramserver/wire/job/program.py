@@ -9,10 +9,11 @@ from paramserver.wire.errors import JobError, TensorError
 from paramserver.wire.job.keywords import KEYWORDS, Sections, add_keywords
 from paramserver.wire.job.length import counts_updates
 from paramserver.wire.job.optimizer_section import fill_in_optimizer
+from paramserver.wire.job.parameter_checks import check_settings
 from paramserver.wire.job.program_section import FIXED_SETTINGS
 from paramserver.wire.job.schema import MAX_STEPS, SECTIONS, Job
 from paramserver.wire.job.setting import PROGRAM
-from paramserver.wire.tensors.embeddings import Table, check_job, check_tables
+from paramserver.wire.tensors.embeddings import Table, check_tables
 from paramserver.wire.tensors.layout import Layout
 
 #: Keys that follow from other arguments of a program, and the advice for a user who sets them.
@@ -66,18 +67,19 @@ def check_parameters(job: Job) -> None:
     """Check the tensors and tables of a program's job.
 
     Raises:
-        RequestError: if there are none, a name or shape is not allowed, or a setting does not work with tables.
+        RequestError: if there are none, a name or shape is not allowed, or a setting does not suit them.
     """
     try:
         layout = layout_of(job)
         tables = tables_of(job)
     except TensorError as error:
         raise JobError(f"init: {error}") from None
+    tensors = [tensor.name for tensor in layout.tensors]
     if tables:
-        check_tables(tables, (tensor.name for tensor in layout.tensors))
-        check_job(job, tables)
+        check_tables(tables, tensors)
     elif not layout.size:
         raise JobError("init has no values: give the first parameters by name")
+    check_settings(job, tensors, tables)
 
 
 def layout_of(job: Job) -> Layout:

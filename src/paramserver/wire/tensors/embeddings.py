@@ -154,23 +154,28 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
     """
     train = job.train
     optimizer = job.optimizer
-    unsupported = {
-        "privacy, which must hide the rows that a batch looks up,": job.privacy is not None,
-        f"train.local_steps = {train.local_steps} with local_update = 'gradient': 'difference' is expected; this": (
-            train.local_steps > 1 and train.local_update == "gradient"
+    push = job.wire.push
+    for is_set, key, advice in (
+        (job.privacy is not None, "privacy", "it cannot hide which rows a batch looks up, so use dense tensors"),
+        (
+            train.local_steps > 1 and train.local_update == "gradient",
+            f"train.local_steps = {train.local_steps} with local_update = 'gradient'",
+            "leave out local_steps, or use 'difference' if the model has a `learn` method",
         ),
-        f"train.aggregate = {train.aggregate!r}: 'mean' is expected": train.aggregate != "mean",
-        f"train.refuse_norm = {train.refuse_norm:g}": train.refuse_norm > 0,
-        f"server.durability = {job.server.durability!r}": job.server.durability == "log",
-        f"wire.push = {job.wire.push!r}, which needs whole tensors": is_custom(job.wire.push),
-        f"optimizer.name = {optimizer.name!r}, which needs whole tensors": (
-            optimizer.uses_line_search or is_custom(optimizer.name)
+        (train.is_robust, f"train.aggregate = {train.aggregate!r}", "use 'mean'"),
+        (train.refuse_norm > 0, f"train.refuse_norm = {train.refuse_norm:g}", "leave it out"),
+        (job.server.durability == "log", "server.durability = 'log'", "use 'snapshot'"),
+        (is_custom(push), f"wire.push = {push!r}", "it needs whole tensors, so use 'full'"),
+        (
+            optimizer.uses_line_search or is_custom(optimizer.name),
+            f"optimizer.name = {optimizer.name!r}",
+            "it needs whole tensors, so use another optimizer, such as 'adagrad'",
         ),
-    }
-    for option, is_set in unsupported.items():
+    ):
         if is_set:
+            origin = "" if job.program is not None else ", such as embeddings with sparse=True"
             raise JobError(
-                f"{option} cannot be combined with a model that has tables, such as embeddings with sparse=True; see "
+                f"{key} cannot be combined with a model that has tables{origin}: {advice}. See "
                 "docs/job-file.md#embedding-tables"
             )
     if train.uses_local_steps:
