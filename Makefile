@@ -22,7 +22,7 @@ SEPARATE := compose or kubernetes or slurm or windows or gpu
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check docs chaos test-rest test-all simulate wheel constraints oldest browser compose kubernetes slurm windows gpu bench kvstore large-data large-model proto formats clean
+.PHONY: help setup demo test check docs chaos test-rest test-all simulate sweep wheel constraints oldest browser compose kubernetes slurm windows gpu bench kvstore large-data large-model proto formats clean
 
 # Targets marked with ### are those that a newcomer needs first.
 help:
@@ -90,6 +90,10 @@ SEEDS ?= 10000
 FIRST ?= 0
 simulate: $(call with,test) ## simulate training under faults: SEEDS=10000 from FIRST=0, or SEED=7 with its trace; FOCUS=NAME or each
 	@$(BIN)/python -m tests.simulation $(if $(SEED),--seed $(SEED),--seeds $(SEEDS) --first $(FIRST)) $(FOCUS:%=--focus %)
+
+sweep: SEEDS = 500
+sweep: $(call with,test pytorch) ## compare programs with random settings against torch.optim: SEEDS=500 from FIRST=0
+	@$(BIN)/python -m tests.sweep --seeds $(SEEDS) --first $(FIRST)
 
 wheel: $(call with,wheel) ## build the source archive and its wheel in dist/, and train with the wheel in a new environment
 	rm -rf dist

@@ -127,6 +127,18 @@ EXAMPLES = {
 IN_CONFORMANCE_TABLE = {"sites", "staleness", "max_delay", "staleness_scaling", "refuse_norm"}
 #: The program of this module has one worker, for which these keys make no difference either.
 NEED_SEVERAL_RANKS = {"mode", "backup_workers", "weighted", "aggregate"}
+#: These keys change only one part of that program's θ. Any other key must change both the tensor and the table.
+CHANGES_ONLY = {
+    # Rows are never compressed.
+    "push": "tensor",
+    "pull": "tensor",
+    # The example names only the tensor.
+    "groups": "tensor",
+    # The program gives the tensor's first values itself.
+    "seed": "table",
+    "table_max_rows": "table",
+    "table_max_age": "table",
+}
 
 OPERATION_KEYS = [name for name, key in KEYWORDS.items() if key.declared.changes is OPERATION]
 PROGRAM_OPERATION_KEYS = [
@@ -164,17 +176,21 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     cluster.end()
 
 
-def run_program(address: str, name: str, crashes_at: int | None = None, **settings: Any) -> str:
-    """Run a program with a tensor and a table, and return the hash of its result."""
+def run_program(address: str, name: str, crashes_at: int | None = None, **settings: Any) -> dict[str, str]:
+    """Run a program with a tensor and a table, and return the hash of each. Neither's gradient depends on the other."""
     arguments = {"init": {"w": np.ones(3, "float32")}, "tables": {"t": ps.Table(1, 0.1)}, "steps": 6} | settings
     with suppress(Crash), ps.connect(address, name, rank=0, workers=1, **arguments) as server:
         for step in server.steps():
             if step == crashes_at:
                 raise Crash
             w = server.pull()["w"]
-            gradient = {"w": w * w - np.float32([0.3, 2.1, step]), "t": ([step], np.ones((1, 1), w.dtype))}
+            # Row 0 is updated in every step, so that the optimizer's state matters. The other rows grow old.
+            keys = [0, step + 1]
+            t = server.pull(rows={"t": keys})["t"]
+            gradient = {"w": w * w - np.float32([0.3, 2.1, step]), "t": (keys, t * t - 0.3 - step)}
             server.push(gradient, samples=2, loss=1.0)
-    return theta_sha256(ps.read(address, name))
+    theta = ps.read(address, name)
+    return {"tensor": theta_sha256({"w": theta["w"]}), "table": theta_sha256({"t": theta["t.rows"]})}
 
 
 def test_every_key_has_an_example() -> None:
@@ -210,9 +226,8 @@ def without_effect(job: Job, name: str) -> list[Any]:
     if name not in ("learning_rate", "batch_size", "l2", "optimizer"):
         values.append(job.value_of(key))
     is_refused = name in ("weighted", "updates", "aggregate")
-    is_for_schedule = name in ("decay_steps", "decay_rate", "final_learning_rate")
-    if (not job.has_effect(key) and not is_refused) or is_for_schedule:
-        values.append(0.001 if name == "final_learning_rate" else EXAMPLES[name].value)
+    if not job.has_effect(key) and not is_refused:
+        values.append(EXAMPLES[name].value)
     return values if name != "l2" else []
 
 
@@ -328,7 +343,7 @@ def test_a_job_uses_or_refuses_each_key(name: str) -> None:
     assert train(**needs | {name: value}).theta_sha256 != train(**needs).theta_sha256
 
 
-@pytest.mark.long
+@pytest.mark.ci
 @pytest.mark.parametrize("name", KEYWORDS)
 def test_a_program_uses_or_refuses_each_key(address: str, name: str) -> None:
     value, needs = EXAMPLES[name]
@@ -339,7 +354,9 @@ def test_a_program_uses_or_refuses_each_key(address: str, name: str) -> None:
             run_program(address, name, **{name: value})
     elif name in {*OTHER_KEYS} - IN_CONFORMANCE_TABLE - NEED_SEVERAL_RANKS:
         with_key = run_program(address, f"with-{name}", **needs | {name: value})
-        assert with_key != run_program(address, f"without-{name}", **needs)
+        without_key = run_program(address, f"without-{name}", **needs)
+        changed = {part for part in with_key if with_key[part] != without_key[part]}
+        assert changed == ({CHANGES_ONLY[name]} if name in CHANGES_ONLY else {"tensor", "table"})
     with ps.Client(address) as client, suppress(NotReady):
         client.stop()
 
