@@ -49,8 +49,8 @@ class PlainLines:
             self._has_reported_idle = True
             _print(idle)
         # The caller reports the end of a job, with its warnings.
-        for text in status.warnings if status.state == "train" else ():
-            if text not in before.status.warnings:
+        for text in status.warnings:
+            if status.state == "train" and text not in before.status.warnings:
                 _print(f"warning: {text}")
         known = {worker.name for worker in before.dead}
         for worker in view.dead:

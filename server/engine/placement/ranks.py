@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from paramserver.server.engine.leases import Leases, WorkerState
 from paramserver.v1.paramserver_pb2 import Wait
-from paramserver.wire.job.program import ranks_may_leave, takes_any_init
+from paramserver.wire.job.program import ranks_may_leave, uses_first_init
 from paramserver.wire.job.schema import Job
 
 _MAX_NAMES_LISTED = 8
@@ -18,9 +18,9 @@ _MAX_NAMES_LISTED = 8
 def initialising_shard(job: Job, leases: Leases, worker: WorkerState) -> int | None:
     """Return the shard for which a worker sends the first θ now; None if it does not.
 
-    That is shard 0, so that the result does not depend on who comes first; but see `takes_any_init`.
+    That is shard 0, so that the result does not depend on who comes first; but see `uses_first_init`.
     """
-    if not takes_any_init(job):
+    if not uses_first_init(job):
         return 0 if 0 in worker.shards else None
     if any(shard.busy for shard in leases.shards):
         return None

@@ -66,7 +66,7 @@ class UnaryRank:
 
     def initialise(self, layout: Layout, theta: Array) -> None:
         """Send the first θ, if it is this rank's turn. Then leave, because the caller may only be creating the job."""
-        if self.ask_for_work():
+        if self._controller.store is None and self.ask_for_work():
             initial = pb.Initial(shard=self._rank, term=self._shard.term, tensors=layout.to_proto())
             initial.init_sha256 = theta_sha256(layout.views(theta))
             self._jobs.on_message(self.session, pb.TrainRequest(initial=initial), theta.data.cast("B"))

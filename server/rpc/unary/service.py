@@ -52,7 +52,7 @@ class ParameterService(ParameterServiceServicer):
             while self._jobs.job_list.is_waiting(job_id):
                 await self._wait_for_change()
             controller = self._programs.running(job_id)
-            if controller is not None and controller.store is None:
+            if controller is not None and _awaits_create(controller, request.rank):
                 self._rank(controller, request.rank, context).initialise(layout, theta)
                 if controller.engine.phase == "failed":
                     raise JobFailed(controller.engine.reason)
@@ -164,6 +164,12 @@ class ParameterService(ParameterServiceServicer):
         finally:
             for wait in waits:
                 wait.cancel()
+
+
+def _awaits_create(controller: Controller, rank: int) -> bool:
+    """Return whether a job needs its first θ, or waits for this rank to connect."""
+    engine = controller.engine
+    return controller.store is None or (engine.waits_for_ranks and rank in engine.late_shards())
 
 
 def _ignores_init(controller: Controller, init: dict[str, Array]) -> bool:

@@ -92,7 +92,9 @@ def _failure(view: Overview) -> Iterator[Finding]:
 
 
 def _result_warnings(view: Overview) -> Iterator[Finding]:
-    for text in () if view.status.state == "failed" else view.status.warnings:
+    if view.status.state == "failed":
+        return
+    for text in view.status.warnings:
         if text.startswith(DIVERGED):
             yield Finding("fault", "Training has diverged", _sentence(text), f"Then {_how_to_start_over(view)}.")
         else:

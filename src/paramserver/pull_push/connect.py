@@ -34,7 +34,7 @@ from paramserver.wire.job.program import (
     program_job,
     settings_of,
     tables_of,
-    takes_any_init,
+    uses_first_init,
 )
 from paramserver.wire.job.schema import KEYS, Job
 from paramserver.wire.job.setting import OPERATION
@@ -213,7 +213,7 @@ def _identity(
     # Add a random suffix: followers identify workers by name, so a second process with this rank would otherwise
     # replace the first.
     name = f"rank-{rank}-{secrets.token_hex(3)}"
-    init_sha256 = theta_sha256(init) if init is not None and (rank == 0 or takes_any_init(job)) else ""
+    init_sha256 = theta_sha256(init) if init is not None and (rank == 0 or uses_first_init(job)) else ""
     return WorkerIdentity(
         name, (rank,), acknowledge=acknowledge, program=job_id, cannot_repeat=not repeat, init_sha256=init_sha256
     )

@@ -280,8 +280,8 @@ class Connection:
     def _report_not_finite(self, step: Step) -> str:
         """Let the server judge whether a value that is not finite is an overflow, and return advice for the user."""
         theta = magnitude([*step.theta.values(), *self._pulled_rows.values()])
-        progress = self._calls.poll(self._job_id, not_finite_at=theta)
-        for text in () if progress is None else progress.warnings:
+        progress = self._calls.poll(self._job_id, not_finite_at=theta) or pb.PollProgramResponse()
+        for text in progress.warnings:
             if text.startswith(DIVERGED):
                 return f"Nothing was pushed, and {text}"
         advice = "Nothing was pushed. Check this step's data for NaN, and your code for log(0) or a division by 0"

@@ -120,14 +120,14 @@ def waits_for_ranks(job: Job) -> bool:
     return job.program is not None and job.program.has_ranks and job.train.updates is not None
 
 
-def takes_any_init(job: Job) -> bool:
+def uses_first_init(job: Job) -> bool:
     """Return whether the first `init` to arrive counts, because the program can train without rank 0."""
     return job.program is not None and (job.train.mode != "sync" or job.train.backup_workers > 0)
 
 
 def explain_ignored_init(job: Job, how_to_rename: str = "choose another name") -> str:
     """Return the warning for a rank 0 whose `init` differs from the job's first θ."""
-    if takes_any_init(job) and job.data.shards > 1:
+    if uses_first_init(job) and job.data.shards > 1:
         return (
             "this rank's init is ignored, because the job took the first init that arrived, which had other values. "
             "To use it, start a new run in which the other ranks pass the same init, or neither init nor tables"
