@@ -100,6 +100,16 @@ def test_reading_a_csv_file_or_arrays_does_not_import_pandas(tmp_path: Any) -> N
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
 
 
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_a_warm_start_at_the_minimum_converges(dtype: Any) -> None:
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(500, 3))
+    y = x[:, 0] + rng.normal(size=500)
+    first = ps.train("linear_regression", x, y, dtype=dtype, workers=0)
+    again = ps.train("linear_regression", x, y, dtype=dtype, start=first, optimizer="lbfgs", workers=0)
+    assert (first.cause, again.cause) == ("converged", "converged")
+
+
 def test_validation_does_not_change_the_minimum() -> None:
     rng = np.random.default_rng(0)
     x = rng.normal(size=(500, 3))

@@ -8,7 +8,8 @@ rows = np.loadtxt("rows.csv", delimiter=",", skiprows=1, ndmin=2)
 x = np.column_stack([rows[:, :-1], np.ones(len(rows))])  # the last weight is the intercept
 y = rows[:, -1]
 
-# L-BFGS copes with unscaled features. For async, scale them, and replace steps and optimizer with
+# L-BFGS needs no learning rate, but can be slow or stop early if the features differ widely in scale.
+# For async, always scale them, and replace steps and optimizer with
 # mode="async", weighted=True, updates=3000, learning_rate=0.02. Without weighted, θ drifts to the slowest rank's data.
 with ps.connect(init={"w": np.zeros(x.shape[1])}, steps=1000, optimizer="lbfgs", finished_ok=True) as server:
     if server.reason:

@@ -19,13 +19,32 @@ from paramserver.wire.job.states import Ending
 #: Number of stored pairs (change of θ, change of the gradient). Together they take 320 bytes per element of θ.
 HISTORY_SIZE = 20
 
-#: A search has converged after this many consecutive flat steps.
+#: A search has converged after this many consecutive flat steps, if its gradient is small.
 PATIENCE = 3
+#: If the gradient is not small, the search restarts after this many consecutive flat steps.
+MAX_FLAT_STEPS = 40
 #: A step is flat if its relative decrease of the loss is below this.
 LOSS_TOLERANCE = 1e-8
 
-#: Relative norm of the gradient at which a search has converged, see `_converged_norm`.
+#: Relative norm of the gradient at which a search need not wait for flat steps, see `_converged_norm`.
 GRADIENT_TOLERANCE = 1e-8
+
+#: A gradient is small if no single parameter can lower the loss by more than this fraction, after 0, 1, 2, … futile
+#: restarts. The first limits are strict, because correlated parameters can gain far more together. A search that has
+#: the model's curvature is well scaled from the start, and always uses the last limit.
+GAIN_TOLERANCES = (1e-11, 1e-11, 1e-9, 1e-7, 1e-5)
+MAX_RESTARTS = len(GAIN_TOLERANCES) - 1
+#: A restart is futile if the relative decrease of the loss until the next one is below this.
+RESTART_TOLERANCE = 1e-4
+
+#: A relative error of θ below this counts as rounding. Direct solvers leave errors of this size.
+MIN_THETA_ERROR = 1e-13
+
+#: If a trial raises the loss by more than this factor, its curvature counts less: it may be far higher than at θ.
+MAX_OVERSHOOT = 1000
+#: A step reveals its full curvature only if that changes the loss by this fraction. Over a shorter step, a noisy
+#: gradient would look like a huge curvature.
+MIN_CURVATURE_EFFECT = 0.1
 
 #: Curvatures that differ by less than this factor count as equal. Scaling by them would mix the directions that matter
 #: with directions that affect only the penalty, which converge slowly.
@@ -60,13 +79,18 @@ class SearchProgress(NamedTuple):
     continues: float = 0.0
     #: Number of pairs written to the memory; beyond `HISTORY_SIZE`, the oldest are overwritten.
     pairs: float = 0.0
-    #: Steps in a row that hardly lowered the loss.
+    #: Steps in a row that hardly lowered the loss. Beyond `PATIENCE`, failed trials count too.
     flat: float = 0.0
     #: Absolute value of the first loss, and norm of the first gradient; 0 until there is one.
     first_loss: float = 0.0
     first_norm: float = 0.0
     #: 1 if the minimum was found.
     has_converged: float = 0.0
+    #: 1 if the model has supplied its curvature.
+    has_curvature: float = 0.0
+    #: Number of futile restarts in a row, and the loss at the last one.
+    restarts: float = 0.0
+    restart_loss: float = 0.0
 
 
 class LbfgsState(NamedTuple):
@@ -78,6 +102,8 @@ class LbfgsState(NamedTuple):
     direction: Array
     #: 1 / curvature of each parameter, or 1.
     scale: Array
+    #: The highest curvature of each parameter that the search has seen; 0 if it has seen none.
+    curvature: Array
     #: The latest changes of θ and of the gradient, both divided by the square root of their dot product.
     steps: Array
     changes: Array
@@ -92,6 +118,8 @@ def lbfgs(has_curvature: bool) -> Optimizer:
 
     With `has_curvature`, the first round supplies the Hessian's diagonal instead of a gradient, to initialise H.
 
+    If the loss stops falling while the gradient is not small, the search restarts a few times before it gives up.
+
     Source: Liu & Nocedal, "On the limited memory BFGS method for large scale optimization", 1989; Nocedal & Wright,
     "Numerical Optimization", 2006, algorithm 7.4. Where the loss changes by rounding errors only, its slope decides, as
     in Hager & Zhang, "A new conjugate gradient method with guaranteed descent and an efficient line search", 2005.
@@ -104,7 +132,7 @@ def lbfgs(has_curvature: bool) -> Optimizer:
 
 def _init(size: int, _dtype: npt.DTypeLike) -> LbfgsState:
     zeros = map(
-        np.zeros, (size, size, size, size, HISTORY_SIZE * size, HISTORY_SIZE * size, len(SearchProgress._fields))
+        np.zeros, (size, size, size, size, size, HISTORY_SIZE * size, HISTORY_SIZE * size, len(SearchProgress._fields))
     )
     state = LbfgsState(*zeros)
     state.scale[:] = 1
@@ -119,11 +147,7 @@ def outcome(state: LbfgsState) -> Ending | None:
     rounds = "1 round" if search.rounds == 1 else f"{search.rounds:.0f} rounds"
     if search.has_converged:
         return Ending("converged", f"converged after {rounds}")
-    return Ending(
-        "stalled",
-        f"stopped after {rounds}: the loss no longer falls along its gradient, which is wrong or not precise enough; "
-        "dtype='float64' is the most precise",
-    )
+    return Ending("stalled", f"stopped after {rounds}, because the search made little progress")
 
 
 def _update(
@@ -138,11 +162,14 @@ def _update(
     # A trial step that overshot may give huge or non-finite values.
     with np.errstate(over="ignore", invalid="ignore"):
         slope = _dot(state.direction, slopes)
+        if search.first_norm:
+            _record_curvature(state, search, trial_point - state.point, slopes - state.gradient, loss)
         if has_curvature and search.rounds == 1:
             state.point[:] = trial_point
-            _set_scale(state, slopes)
+            state.curvature[:] = np.maximum(slopes, 0)
+            _set_scale(state)
             # The next round is at the same θ.
-            search = search._replace(length=1.0)
+            search = search._replace(length=1.0, has_curvature=1.0)
         elif not search.first_norm:
             state.point[:] = trial_point
             state.gradient[:] = slopes
@@ -167,11 +194,54 @@ def trial(state: LbfgsState) -> Array:
     return point
 
 
-def _set_scale(state: LbfgsState, curvature: Array) -> None:
+def _set_scale(state: LbfgsState) -> None:
     """Scale each parameter by its inverse curvature. An all-zero feature may have none; its weight stays as it is."""
-    is_curved = curvature > 0
+    curvature = state.curvature
+    is_curved = curvature > np.finfo(np.float64).tiny
     if is_curved.any() and curvature.max() > EQUAL_CURVATURE_RATIO * curvature[is_curved].min():
         np.divide(1, curvature, out=state.scale, where=is_curved)
+
+
+def _record_curvature(state: LbfgsState, search: SearchProgress, step: Array, change: Array, loss: float) -> None:
+    """Update the curvature of each parameter from a change of θ and of the gradient.
+
+    For a convex loss, change² / (step · change) is at most the Hessian's diagonal, by the Cauchy-Schwarz inequality.
+    """
+    along_step = _dot(step, change)
+    if not along_step > 0 or not math.isfinite(loss):
+        return
+    curvature = change**2 / max(along_step, MIN_CURVATURE_EFFECT * abs(search.loss))
+    if loss > MAX_OVERSHOOT * abs(search.loss):
+        curvature *= MAX_OVERSHOOT * abs(search.loss) / loss
+    np.maximum(state.curvature, curvature, out=state.curvature, where=np.isfinite(curvature))
+
+
+def _has_small_gradient(state: LbfgsState, search: SearchProgress, precision: float) -> bool:
+    """Return whether no single parameter can lower the loss noticeably.
+
+    A parameter can gain gradient² / (2 · curvature). Unlike a norm, this does not depend on the units of the features.
+    """
+    tolerance = GAIN_TOLERANCES[-1 if search.has_curvature else int(search.restarts)]
+    loss_from_rounding = max(precision, MIN_THETA_ERROR) ** 2 * _dot(state.curvature, state.point**2)
+    gain = tolerance * abs(search.loss) + loss_from_rounding
+    return bool(np.all(state.gradient**2 <= 2 * gain * state.curvature))
+
+
+def _restart_or_end(state: LbfgsState, search: SearchProgress, precision: float) -> SearchProgress:
+    """Restart a search that is stuck, with each parameter scaled by its curvature. End it if that has not helped."""
+    if search.restart_loss - search.loss > RESTART_TOLERANCE * abs(search.loss):
+        search = search._replace(restarts=0.0)
+    if _has_small_gradient(state, search, precision):
+        return search._replace(length=0.0, has_converged=1.0)
+    # Without any curvature, as with a reversed gradient, a second restart would repeat the first.
+    if search.restarts >= (MAX_RESTARTS if state.curvature.any() else 1):
+        return search._replace(length=0.0)
+    _set_scale(state)
+    search = search._replace(pairs=0.0, flat=0.0, restarts=search.restarts + 1, restart_loss=search.loss)
+    search = _choose_direction(state, search)
+    # At an exact fit, the usual trial is too short to change θ, and would reveal no curvature.
+    shortest = precision * _norm(state.point) / _norm(state.direction)
+    return search._replace(length=max(search.length, shortest))
 
 
 def _rounding_error(search: SearchProgress, loss: float, precision: float) -> float:
@@ -196,9 +266,13 @@ def _backtrack(
 ) -> SearchProgress:
     """Shorten a step that overshot, or abandon its direction."""
     search = search._replace(failed=search.failed + 1)
+    if search.flat >= PATIENCE:
+        search = search._replace(flat=search.flat + 1)
     if search.failed == MAX_TRIALS or -search.length * search.slope <= _rounding_error(search, search.loss, precision):
-        # Discard the stored pairs, which may be misleading, and retry. If there are none, end the search.
-        return _choose_direction(state, search._replace(pairs=0.0)) if search.pairs else search._replace(length=0.0)
+        if not search.pairs:
+            return _restart_or_end(state, search, precision)
+        # Discard the stored pairs, which may be misleading, and retry.
+        return _choose_direction(state, search._replace(pairs=0.0))
     factor = 0.5
     if not math.isfinite(loss):
         factor = 0.1
@@ -225,8 +299,12 @@ def _accept(
     flat = search.flat + 1 if search.loss - loss <= max(LOSS_TOLERANCE * abs(loss), error / ROUNDING_ULPS) else 0.0
     before = search
     search = search._replace(loss=loss, pairs=pairs, flat=flat)
-    if flat >= PATIENCE or abs(loss) <= error or _norm(gradient) <= _converged_norm(search):
+    has_slowed = flat >= PATIENCE or _norm(gradient) <= _converged_norm(search)
+    if abs(loss) <= error or (has_slowed and _has_small_gradient(state, search, precision)):
         return search._replace(length=0.0, has_converged=1.0)
+    # The first restart comes early, because scaling the parameters often helps.
+    if flat >= (MAX_FLAT_STEPS if search.restarts or search.has_curvature else PATIENCE):
+        return _restart_or_end(state, search, precision)
     if before.slope < slope < STEEP_SLOPE_FRACTION * before.slope:
         # Continue to where the slope would be 0 if it changed linearly.
         factor = min(slope / (before.slope - slope), 100.0)
@@ -235,7 +313,7 @@ def _accept(
 
 
 def _converged_norm(search: SearchProgress) -> float:
-    """Return the gradient norm at which a search has converged.
+    """Return the gradient norm at which a search may have converged.
 
     The bound shrinks with the square root of the loss, as the gradient of a squared loss does. A fixed fraction of the
     first gradient would stop too early if the labels are far from 0, because the intercept dominates that gradient.

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from sklearn.datasets import load_breast_cancer, load_wine
 from sklearn.linear_model import LogisticRegression, PoissonRegressor, Ridge
 
 from paramserver.server.partition.optimizers import StepInfo, make_optimizer
@@ -46,10 +47,12 @@ def softmax(x: Array, y: Array, l2: float, classes: int) -> Loss:
     return loss
 
 
-def search(loss: Loss, size: int, dtype: str = "float64", most: int = 1000) -> tuple[Array, str, list[float]]:
+def search(
+    loss: Loss, size: int, dtype: str = "float64", most: int = 1000, start: Array | float = 0.0
+) -> tuple[Array, str, list[float]]:
     """Return the best θ, why the search ended, and the loss of every round."""
     optimizer = make_optimizer(OptimizerSection(name="lbfgs"))
-    theta, losses = np.zeros(size, dtype), []
+    theta, losses = np.full(size, start, dtype), []
     state = optimizer.init(size, dtype)
     while not (outcome := search_outcome(state)) and len(losses) < most:
         value, gradient = loss(theta)
@@ -173,7 +176,40 @@ def test_a_wrong_gradient_is_not_reported_as_convergence() -> None:
         return value, -gradient
 
     _, outcome, losses = search(wrong, 8)
-    assert outcome.startswith(f"stopped after {len(losses)} rounds: the loss no longer falls along its gradient")
+    assert outcome == f"stopped after {len(losses)} rounds, because the search made little progress"
+
+
+def test_gradients_of_mini_batches_are_not_reported_as_convergence() -> None:
+    x, y = load_wine(return_X_y=True)
+    rng = np.random.default_rng(0)
+
+    def noisy(theta: Array) -> tuple[float, Array]:
+        rows = rng.integers(len(y), size=32)
+        return squared(x, y)(theta)[0], squared(x[rows], y[rows])(theta)[1]
+
+    for _ in range(4):
+        assert not search(noisy, 14, most=300)[1].startswith("converged")
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_flat_steps_on_unscaled_features_do_not_end_the_search(dtype: str) -> None:
+    x, y = load_breast_cancer(return_X_y=True)
+    theta, outcome, _ = search(squared(x.astype(dtype), y.astype(dtype)), 31, dtype, most=5000)
+    assert squared(x, y)(theta)[0] == pytest.approx(least_squares(x, y), rel=1e-3)
+    assert outcome.startswith("converged")
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_a_search_that_starts_at_the_least_squares_converges(dtype: str, is_exact: bool) -> None:
+    x, y = load_wine(return_X_y=True)
+    whole = np.column_stack([x, np.ones(len(y))])
+    if is_exact:
+        y = whole @ np.linspace(1, 2, 14)
+    best = np.linalg.lstsq(whole, y, rcond=None)[0]
+    theta, outcome, _ = search(squared(x.astype(dtype), y.astype(dtype)), 14, dtype, start=best)
+    assert outcome.startswith("converged")
+    np.testing.assert_allclose(theta, best, rtol=1e-2)
 
 
 def test_at_the_minimum_one_round_is_enough() -> None:

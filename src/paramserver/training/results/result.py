@@ -47,7 +47,7 @@ class Result:
     Attributes:
         status: `done`, or `stopped` if a client stopped the job. The file `result.json` can also say `failed` or
             `interrupted`.
-        cause: a machine-readable cause: `steps`, `converged`, `stalled` (the optimizer found no lower loss),
+        cause: a machine-readable cause: `steps`, `converged`, `stalled` (the search made little progress),
             `target`, `validation` (early stopping), `time`, `request` (a client stopped it) or `interrupt` (Ctrl-C).
         reason: why the job ended, in one sentence.
         theta: the parameters by name, with the shapes of the model's `init`, in the job's dtype. If the job has
