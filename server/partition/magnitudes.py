@@ -17,6 +17,8 @@ from paramserver.wire.tensors.layout import magnitude
 BACKOFF_FACTOR = 4
 #: The largest number of updates between samples.
 MAX_INTERVAL = 64
+#: From this many values on, a sample costs almost half an update, so the interval may grow once more.
+LARGE_SIZE = 500_000
 
 
 class MagnitudeSampler:
@@ -41,7 +43,8 @@ class MagnitudeSampler:
             self._peak = gradient
             self._interval = 1
         else:
-            self._interval = min(BACKOFF_FACTOR * self._interval, MAX_INTERVAL)
+            longest = MAX_INTERVAL * (BACKOFF_FACTOR if store.theta.size >= LARGE_SIZE else 1)
+            self._interval = min(BACKOFF_FACTOR * self._interval, longest)
         self._next_version = update.version + self._interval
         self._sampled_step = update.step
         return ev.Sampled(self._partition, update.version, gradient, theta)

@@ -174,7 +174,7 @@ def test_several_servers_refuse_all_three_calls(cluster: Cluster) -> None:
 
 def test_create_accepts_updates_and_weighted_and_a_rank_may_have_no_data(control: Control) -> None:
     job = UnaryJob(control, mode="async", updates=3, weighted=True).create()
-    job.step(0, [2, 2])
+    job.create(rank=1).step(0, [2, 2])
     job.step(1, samples=0)
     job.step(0, [2, 2])
     job.step(1, [2, 2])
