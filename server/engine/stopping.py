@@ -101,7 +101,7 @@ def explain_unfinished_search(job: Job, cause: Cause, steps: int) -> str:
         precision = "" if job.train.dtype == "float64" else ", or use float64"
         return (
             "lbfgs has stalled before the minimum: check the gradient's sign, and that the gradient and the loss are "
-            f"of all rows and belong together. If they are, scale the features{precision}"
+            f"computed from the same function over all rows. If they are, scale the features{precision}"
         )
     longer = f"steps={10 * steps}" if job.train.steps else f"epochs={math.ceil(10 * (job.train.epochs or steps))}"
     other = "scale the features" if job.program else "a higher penalty l2 in the options of the model"

@@ -49,7 +49,7 @@ def expected_refusals(program: Program) -> list[str]:
     for group in settings.get("groups", []):
         for pattern in group["tensors"]:
             if not any(fnmatchcase(name, pattern) for name in names):
-                refusals.append(f"groups: no tensor is named like {pattern}")
+                refusals.append(f"groups: no tensor matches {pattern}")
         if not any(_group_of(settings, name) is group for name in names):
             refusals.append(f"groups: the group of {', '.join(group['tensors'])} has no effect")
     return refusals

@@ -36,8 +36,8 @@ RISE_FACTOR = 2
 #: The gradients count only once θ has grown by this factor. A first θ below 1 counts as 1.
 THETA_FACTOR = 100
 
-#: A value that is not finite is an overflow if the gradients or θ had grown by this factor. Otherwise, the data is the
-#: likelier cause.
+#: A value that is not finite is an overflow if θ has jumped by this factor since the last sample, or if both θ and
+#: the gradients have grown by it. Otherwise, the data is the likelier cause.
 OVERFLOW_FACTOR = 10
 
 #: A program whose first loss is below this may have started at its optimum.
@@ -92,7 +92,7 @@ class Divergence:
             self.review(engine, effects)
 
     def review(self, engine: TrainingView, effects: list[Effect], is_final: bool = False) -> None:
-        """Add or withdraw the warning. `is_final` says that no step follows for now, so a high loss will not pass."""
+        """Add or withdraw the warning. `is_final` means that training has stopped, so the loss cannot recover."""
         if evidence := self._evidence(engine, is_final):
             engine.warnings.add("diverged", f"{DIVERGED}: {evidence}; {divergence_advice(engine.job)}", effects)
             return
@@ -104,7 +104,7 @@ class Divergence:
             engine.warnings.withdraw("diverged")
 
     def has_exploded(self, engine: TrainingView) -> bool:
-        """Return whether a program has diverged so far that it should not continue from its θ."""
+        """Return whether a program has diverged so badly that it should not continue from its θ."""
         if not self._is_program or "diverged" not in engine.warnings:
             return False
         return (

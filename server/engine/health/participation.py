@@ -17,7 +17,7 @@ from paramserver.wire.job.length import counts_updates
 LONG_SHARE = 0.15
 MIN_STEPS, MAX_STEPS = 10, 1000
 
-#: The warning is withdrawn once all ranks have trained together for this many times as long.
+#: The warning is withdrawn once all ranks have trained together for this multiple of the limit above.
 RECOVERY_FACTOR = 2
 
 #: A running job waits this long before it warns of a rank that has not pushed, or of a lack of gradients.
@@ -82,7 +82,7 @@ class Participation:
 
 
 def _absent_rank(engine: TrainingView, steps: float) -> int | None:
-    """Return a rank with data without which the others have taken this many steps; None if there is none."""
+    """Return a rank that has data but has missed this many steps; None if there is none."""
     newest_first = sorted(enumerate(engine.leases.shards), key=lambda each: -each[1].last_version)
     for later_ranks, (rank, shard) in enumerate(newest_first):
         # Weights make up for a rank that is only slow.

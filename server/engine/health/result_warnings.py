@@ -12,7 +12,7 @@ from paramserver.server.engine.events import Effect
 from paramserver.snapshots.engine_state import Topic
 from paramserver.wire.job.states import DIVERGED
 
-#: What the reason of a job that has ended adds for each topic. That of a stalled search already says so.
+#: The phrase that each topic adds to a job's reason. "stalled" needs none, because the reason already says so.
 _SUMMARIES: Mapping[Topic, str] = {
     "diverged": DIVERGED,
     "never_pushed": "some ranks took no part",
@@ -23,7 +23,7 @@ _SUMMARIES: Mapping[Topic, str] = {
 class ResultWarnings:
     """At most one warning for each topic. A warning is withdrawn when it is no longer true of θ.
 
-    A warning keeps its text while it lasts, so that a viewer can tell whether it has already shown it.
+    A warning keeps its text until it is withdrawn, so that a viewer can tell whether it has already shown it.
     """
 
     def __init__(self, texts: Mapping[Topic, str]) -> None:

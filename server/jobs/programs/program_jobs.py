@@ -149,7 +149,7 @@ class ProgramJobs:
         return job_id, job
 
     async def _check_not_exploded(self, record: JobRecord) -> None:
-        """Refuse to continue from a θ that has diverged far, unless other workers are still training it."""
+        """Refuse to continue from a θ that has exploded, unless other workers are still training it."""
         if self._running_job(record.job_id) and self._jobs.programs.has_active_workers(record.job_id):
             return
         state = None

@@ -172,7 +172,7 @@ class TableStore:
             self._held.clear()
 
     def held_rows(self, shard: int) -> list[tuple[Array, Array]]:
-        """For each table, return the rows that a shard has pushed gradients for, and these; both (n, dim)."""
+        """Return (rows, gradients) for each table in a shard's push. Both have the shape (n, dim)."""
         return [(self._rows[number].read(keys), values) for number, (keys, values) in self._held[shard].items()]
 
     def sum_up(self, headers: Sequence[GradientHeader]) -> list[float]:

@@ -219,7 +219,7 @@ def _record_curvature(state: LbfgsState, search: SearchProgress, step: Array, ch
 def _has_small_gradient(state: LbfgsState, search: SearchProgress, precision: float) -> bool:
     """Return whether no single parameter can lower the loss noticeably.
 
-    A parameter can gain gradient² / (2 · curvature). Unlike a norm, this does not depend on the units of the features.
+    One parameter can lower the loss by gradient² / (2 · curvature), whatever the units of the features.
     """
     tolerance = GAIN_TOLERANCES[-1 if search.has_curvature else int(search.restarts)]
     loss_from_rounding = max(precision, MIN_THETA_ERROR) ** 2 * _dot(state.curvature, state.point**2)

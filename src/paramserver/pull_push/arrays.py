@@ -38,7 +38,7 @@ NO_DATA_ADVICE = (
 )
 
 _NO_GRADIENT_ADVICE = (
-    "Leave frozen tensors out of both init and push. For a tensor that this step has not used, zeros are safe only "
+    "Leave frozen tensors out of both init and push. If no rank uses a tensor in this step, zeros are safe only "
     "with plain SGD: momentum, Adam and weight decay still move it. Models that take turns need a separate server "
     "each, or a script; see docs/programs.md#tensors-without-a-gradient"
 )

@@ -101,7 +101,8 @@ def connect(
             slow worker. If the ranks have different data, add `weighted=True`; see docs/pull-push.md#sync-and-async.
             A new job waits up to a minute for all ranks to connect.
         finished_ok: accept a job that is done or stopped; the loop then takes no step. Also continue a job whose θ
-            has exploded. For automatic restarts. It is always true under `paramserver launch`.
+            has exploded. Meant for automatic restarts. `paramserver launch` always sets it, but needs
+            `--diverged-ok` to continue an exploded run.
         repeat: whether the loop can take a step again. If False, it raises `RolledBack` when a crash of a server has
             undone steps, and `push` waits for the server's answer, so that a clean restart repeats none. Needs a rank.
         timeout_s: how long to wait for a server that does not answer, or for somebody else to create the job.

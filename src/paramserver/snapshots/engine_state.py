@@ -115,7 +115,7 @@ class EngineState(BaseModel):
     growth: Growth = Growth()
     #: The warnings about the result.
     warnings: dict[Topic, str] = {}
-    #: Whether a program has diverged so far that it should not continue from this θ.
+    #: Whether a program has diverged so badly that it should not continue from this θ.
     has_exploded: bool = False
     #: See `Initial.init_sha256`.
     init_sha256: str = ""

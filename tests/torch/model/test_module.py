@@ -461,7 +461,7 @@ def test_anything_that_would_be_lost_is_refused_by_name() -> None:
         ps.train(Counting(), (IMAGES, LABELS), loss=LOSS, workers=0)
     with pytest.raises(ps.RequestError, match="momentum=None"):
         ps.train(network(torch.nn.BatchNorm2d(6, momentum=None)), (IMAGES, LABELS), loss=LOSS, workers=0)
-    with pytest.raises(ps.RequestError, match=r"no tensor is named like \*\.bais; found: 0\.weight"):
+    with pytest.raises(ps.RequestError, match=r"no tensor matches \*\.bais; found: 0\.weight"):
         ps.train(
             network(), (IMAGES, LABELS), loss=LOSS, workers=0, groups=[{"tensors": ["*.bais"], "weight_decay": 0.0}]
         )

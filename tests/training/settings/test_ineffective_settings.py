@@ -25,8 +25,8 @@ def groups(*patterns: list[str]) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("settings", "told"),
     [
-        (groups(["bias"]), "no tensor is named like bias; found: [wb], [wb]"),
-        (groups(["w", "c*"]), r"no tensor is named like c\*;"),
+        (groups(["bias"]), "no tensor matches bias; found: [wb], [wb]"),
+        (groups(["w", "c*"]), r"no tensor matches c\*;"),
         (groups(["*"], ["b"]), r"the group of b has no effect, .* b uses the group of \*"),
         (groups(["w"], ["w"]), "the group of w has no effect"),
         (groups(["w"], ["b"], ["*"]), r"the group of \* has no effect"),

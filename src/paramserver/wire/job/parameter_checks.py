@@ -55,7 +55,7 @@ def _describe_unmatched(pattern: str, names: Sequence[str], tables: Collection[s
     else:
         advice = "A pattern must match a whole name, and * stands for any characters"
     similar_first = sorted(names, key=lambda name: pattern not in name)
-    return f"no tensor is named like {pattern:.80}; found: {_listed(similar_first)}. {advice}"
+    return f"no tensor matches {pattern:.80}; found: {_listed(similar_first)}. {advice}"
 
 
 def _listed(names: Sequence[str]) -> str:
