@@ -265,6 +265,8 @@ class NotFiniteSeen(NamedTuple):
 
     #: The largest absolute value in the θ that it had pulled.
     theta: float
+    #: False if all wrong values were NaN.
+    is_infinite: bool
 
 
 class SearchEnded(NamedTuple):

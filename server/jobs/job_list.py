@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from paramserver.server.controller.running_job import RunningJob
+from paramserver.server.engine.engine import Engine
 from paramserver.server.storage.job_records import JobOutcome, JobRecord, JobRecords
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
@@ -366,6 +367,7 @@ def with_progress(record: JobRecord, controller: RunningJob) -> JobRecord:
         total_steps=min(controller.total_steps, MAX_COUNT),
         loss=engine.loss if math.isfinite(engine.loss) else None,
         is_loss_recent=engine.is_loss_recent,
+        has_warnings=isinstance(engine, Engine) and bool(engine.warnings.texts),
     )
 
 

@@ -34,8 +34,8 @@ class ProgramService(rpc.ProgramServiceServicer):
         async with AbortOnError(context):
             key = identity_of(context)
             record = self._programs.record_of(request.job_id, key)
-            if request.HasField("not_finite_at"):
-                await self._programs.note_not_finite(record.job_id, request.not_finite_at)
+            if request.HasField("not_finite"):
+                await self._programs.note_not_finite(record.job_id, request.not_finite)
             progress = await run_to_completion(self._programs.progress(record.job_id, key))
         return pb.PollProgramResponse(
             state=to_enum(pb.JobState, progress.state),

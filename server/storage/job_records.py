@@ -66,6 +66,7 @@ class JobRecord(BaseModel, frozen=True):
     total_steps: int = 0
     loss: float | None = None
     is_loss_recent: bool = False
+    has_warnings: bool = False
 
     @property
     def retention_priority(self) -> int:

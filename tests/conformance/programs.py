@@ -14,6 +14,7 @@ from unittest import mock
 import paramserver as ps
 from paramserver.pull_push import session_thread
 from paramserver.pull_push.connection import Connection
+from paramserver.wire.job.optimizer_section import without_other_schedules
 from paramserver.wire.job.program import settings_of
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.section import is_custom
@@ -57,6 +58,7 @@ class ModelProgram:
             "init": self._numbered(initial),
             "tables": self._computation.tables,
         }
+        self.arguments = without_other_schedules(self.arguments, job.optimizer.schedule)
         if counts_updates or job.train.weighted:
             self.arguments["updates"] = self.arguments.pop("steps") * job.data.shards
         for group in self.arguments["groups"]:

@@ -281,7 +281,8 @@ def test_a_program_gives_the_bits_of_the_reference(
     assert theta_sha256(loop.theta) == outcome.theta_sha256 == outcome.best[1]
     digest = theta_sha256(program.with_model_names(loop.theta))
     assert_matches_reference(outcome._replace(theta_sha256=digest, best=(outcome.best[0], digest)), number, True)
-    assert not re.search("diverged|stalled|the minimum|never pushed|init is ignored|has no effect", caplog.text)
+    assert not re.search("diverged|stalled|never pushed|init is ignored|has no effect", caplog.text)
+    assert ("has not found the minimum" in caplog.text) == outcome.reason.endswith("the minimum needs more")
     assert_setup_was_used(loop, faults, transport)
 
 

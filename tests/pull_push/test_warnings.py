@@ -19,8 +19,8 @@ from tests.support.processes.servers import Servers
 
 UNSCALED = np.linspace(0, 10, 50)
 SCALED = np.linspace(-2, 2, 50)
-ADVICE = "scale the features, check the gradient's sign, or lower learning_rate=0.1"
-REFUSAL = r"cannot continue from its saved θ, because the run diverged.*another name.*finished_ok=True"
+ADVICE = "scale the features, check the gradient's sign, or lower learning_rate=0.1, and start a new run"
+REFUSAL = r"cannot continue from its saved θ, which has exploded.*the run diverged.*another name.*finished_ok=True"
 
 #: Gets w and the step, and returns the gradient and the loss.
 Model = Callable[[Any, int], tuple[Any, Any]]
@@ -65,6 +65,8 @@ def test_every_viewer_is_warned_once_and_still_gets_theta(
     assert caplog.text.count(warning) == 3
     run_cli("status", "--server", address)
     assert f"warning: {warning}" in " ".join(capsys.readouterr().out.split())
+    run_cli("jobs", "--server", address)
+    assert "done (warning)" in capsys.readouterr().out
     run_cli("status", "--json", "--server", address)
     assert json.loads(capsys.readouterr().out)["warnings"] == [warning]
 
@@ -157,8 +159,22 @@ def test_a_rank_can_rejoin_the_others_of_an_exploded_job(address: str, caplog: p
 @pytest.mark.parametrize(("at", "value"), [(0, math.nan), (1, math.nan), (3, math.inf), (90, math.nan)])
 def test_one_bad_value_in_a_healthy_job_is_only_a_refused_push(address: str, at: int, value: float) -> None:
     with pytest.raises(NotFinite, match="Check this step's data"):
-        train(address, f"nan-{at}", lambda w, step: (value, None) if step == at else line(SCALED)(w, step))
-    assert not train(address, f"nan-{at}", line(SCALED))
+        train(address, f"nan-{at}", lambda w, step: (value if step == at else w - 3e5, None))
+    assert not train(address, f"nan-{at}", lambda w, _: (w - 3e5, None))
+
+
+def test_the_warning_stays_if_the_gradients_vanish_but_theta_stays_huge(address: str) -> None:
+    assert train(address, "dead", lambda w, _: (1e4 * (w - 2) if abs(w) < 1e10 else 1.0, None))
+    with pytest.raises(ps.RequestError, match=REFUSAL):
+        train(address, "dead", line(SCALED), steps=600)
+
+
+def test_the_last_rank_to_leave_an_unfinished_job_is_warned(address: str, caplog: pytest.LogCaptureFixture) -> None:
+    with ps.connect(address, "left", init={"w": 1.0}, workers=1, rank=0, mode="async") as server:
+        for _ in zip(range(30), server.steps(), strict=False):
+            w = server.pull()["w"]
+            server.push({"w": -w}, loss=w * w)
+    assert "the loss has risen" in caplog.text
 
 
 @pytest.mark.parametrize("settings", [{}, {"clip_norm": 1e300}])
@@ -179,10 +195,12 @@ HEALTHY: dict[str, tuple[Model, dict[str, Any]]] = {
     "optimum": (line(SCALED, has_loss=True), {"w": 2.0}),
     "optimum with adam": (line(100 * UNSCALED, has_loss=True), {"w": 2 + 1e-15, "optimizer": "adam"}),
     "optimum with decay": (line(SCALED, has_loss=True), {"w": 2 + 1e-15, "weight_decay": 0.1}),
+    "optimum with a lucky first batch": (lambda w, step: (w - 2.01, 0.1 if step else 0.002), {"w": 2.0}),
+    "optimum that moves": (lambda w, step: (w - (500 if step > 4 else 1e-9), None), {}),
     "saddle": (lambda w, _: (w * (w * w - 4), None), {"w": 1e-12}),
     "growing counts": (lambda _, step: (-1.0 - 10 * step, None), {"learning_rate": 1}),
     "counts after a quiet start": (lambda _, step: (-1e5 if step > 4 else -(step % 2), None), {"learning_rate": 1}),
-    "outlier in the loss": (lambda w, step: (w - 1, 1e9 if step == 100 else 1.0), {}),
+    "outlier in the loss": (lambda w, step: (w - 500, 1e9 if step == 100 else 1.0), {}),
 }
 
 
@@ -212,3 +230,24 @@ def test_a_search_that_gets_more_steps_loses_its_warning(address: str) -> None:
 def test_a_setting_of_another_mode_is_named(address: str, caplog: pytest.LogCaptureFixture, mode: str) -> None:
     train(address, f"unused-{mode}", line(SCALED), steps=1, mode=mode, staleness=1)
     assert ("staleness has no effect" in caplog.text) == (mode == "async")
+
+
+def test_the_default_decay_rate_needs_its_schedule_too(address: str) -> None:
+    with pytest.raises(ps.RequestError, match="decay_rate needs schedule='step'"):
+        train(address, "decay", line(SCALED), decay_rate=0.1)
+
+
+def test_a_search_that_starts_with_a_huge_loss_reaches_the_minimum(address: str) -> None:
+    assert not train(address, "huge", lambda w, _: (np.sinh(w - 2), np.cosh(w - 2)), optimizer="lbfgs", w=40.0)
+    assert ps.read(address, "huge")["w"] == pytest.approx(2, abs=1e-3)
+
+
+def test_a_loss_that_rises_slowly_is_noticed_and_more_steps_are_not_advised(address: str) -> None:
+    def wrong_sign(w: Any, _step: int) -> tuple[Any, Any]:
+        return 2 - w, (w - 2) ** 2 / 2
+
+    (warning,) = train(address, "slow", wrong_sign, learning_rate=0.001)
+    assert f"the loss has risen from 2 to {2 * 1.001**598:.6g}" in warning
+    with pytest.raises(ps.RequestError, match="but the run diverged") as refused:
+        train(address, "slow", line(SCALED), learning_rate=0.001)
+    assert "increase steps" not in str(refused.value)

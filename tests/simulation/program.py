@@ -59,12 +59,12 @@ class Program:
         job = user.life.job
         first = shape.layout.views(np.concatenate(shape.first()))
         dense, rows = first_parameters(first, self._computation.tables, "float64")
-        identity = _identity(user.job_id, job, self._rank, self._may_repeat)
+        identity = _identity(user.job_id, job, self._rank, self._may_repeat, dense | rows)
         identity = replace(identity, name=worker.name, instance=worker.number)
         session: Any = _SessionTask(world, identity, dense | rows, self._on_warning)
         calls = _ObservedCalls(world, self._oracle)
         try:
-            with Connection(calls, session, user.name, user.job_id, job, self._rank, dense, self._may_repeat) as server:
+            with Connection(calls, session, user.name, user.job_id, job, self._rank, self._may_repeat) as server:
                 for step in server.steps():
                     self._take_step(server, step)
                 self._check_result(server)

@@ -36,12 +36,23 @@ RISE_FACTOR = 2
 #: The gradients count only once θ has grown by this factor. A first θ below 1 counts as 1.
 THETA_FACTOR = 100
 
-#: A value that is not finite is an overflow if θ has jumped by this factor since the last sample, or if both θ and
-#: the gradients have grown by it. Otherwise, the data is the likelier cause.
+#: A value that is not finite is an overflow if both θ and the gradients have grown by this factor, or if it is infinite
+#: and θ has jumped by this factor since it was sampled. NaN is usually due to the data, so it needs a larger jump.
 OVERFLOW_FACTOR = 10
+NAN_JUMP_FACTOR = 1000
 
-#: A program whose first loss is below this may have started at its optimum.
-MIN_FIRST_LOSS = 1e-3
+#: A program whose first loss or gradient is below this may have started at its optimum.
+MIN_START = 1e-3
+
+#: A program's loss also counts as high if it has been above this multiple of the first for this many steps in a row.
+LASTING_FACTOR = 1.25
+LASTING_STEPS = 20
+
+#: If the magnitude of θ has changed by less than this share, a higher loss is probably just that of another batch.
+MIN_THETA_CHANGE = 0.05
+
+#: Training has recovered once its values are this many times below the limits, and θ this many times below its peak.
+RECOVERY_FACTOR = 10
 
 
 class Divergence:
@@ -63,6 +74,7 @@ class Divergence:
         """Note the magnitudes on one server."""
         growth = self.growth
         growth.latest[sample.partition] = Magnitudes(gradient=sample.gradient, theta=sample.theta)
+        growth.largest_theta = max(growth.largest_theta, sample.theta)
         if not growth.first.gradient or sample.version <= growth.first_version:
             growth.first_version = sample.version
             growth.first = _largest([growth.first, growth.latest[sample.partition]])
@@ -72,15 +84,17 @@ class Divergence:
             growth.rises += 1
         if not math.isfinite(sample.theta):
             growth.overflow_version = sample.version
-        elif sample.version > growth.overflow_version and 0 < self._gradient_factor < 1:
+        elif sample.version > growth.overflow_version and 0 < self._gradient_factor < OVERFLOW_FACTOR:
             growth.overflow_version = 0
         self.review(engine, effects)
 
-    def on_not_finite(self, engine: TrainingView, theta: float, effects: list[Effect]) -> None:
-        """Decide whether θ is to blame for a value that is not finite. `theta` is its magnitude at that step."""
+    def on_not_finite(self, engine: TrainingView, seen: ev.NotFiniteSeen, effects: list[Effect]) -> None:
+        """Decide whether θ is to blame for a value that is not finite."""
         if not self.growth.first.gradient:
             return
-        has_jumped = theta >= OVERFLOW_FACTOR * max(1.0, self._latest.theta)
+        jump = seen.theta / max(1.0, self.growth.largest_theta)
+        # A healthy first step can take θ from 0 to any size.
+        has_jumped = jump >= OVERFLOW_FACTOR if seen.is_infinite else jump >= NAN_JUMP_FACTOR and engine.step > 1
         has_grown = self._gradient_factor >= OVERFLOW_FACTOR and self._has_theta_grown(OVERFLOW_FACTOR)
         if has_jumped or has_grown or "diverged" in engine.warnings:
             self.growth.overflow_version = engine.version
@@ -88,52 +102,81 @@ class Divergence:
 
     def after_step(self, engine: TrainingView, effects: list[Effect]) -> None:
         """Review a program whose loss has changed. Other jobs are judged only at their end."""
-        if self._is_program and (self.first_loss.is_far_below(engine.loss) or "diverged" in engine.warnings):
+        if not self._is_program:
+            return
+        is_above = engine.loss > LASTING_FACTOR * self.first_loss.value
+        self.growth.high_losses = self.growth.high_losses + 1 if is_above else 0
+        if self.first_loss.is_far_below(engine.loss) or "diverged" in engine.warnings:
             self.review(engine, effects)
 
     def review(self, engine: TrainingView, effects: list[Effect], is_final: bool = False) -> None:
         """Add or withdraw the warning. `is_final` means that training has stopped, so the loss cannot recover."""
+        # A network whose units have all died has small gradients again, but its θ stays huge.
+        self.growth.is_explosive = self._is_exploding(engine.loss) or (
+            self.growth.is_explosive and self._is_theta_stuck
+        )
         if evidence := self._evidence(engine, is_final):
             engine.warnings.add("diverged", f"{DIVERGED}: {evidence}; {divergence_advice(engine.job)}", effects)
-            return
-        # The lower bound keeps noise from adding and withdrawing the warning in turn.
-        are_gradients_high = self._gradient_factor >= WARNING_FACTOR / 10 and self._has_theta_grown(THETA_FACTOR / 10)
-        # Steps without data say nothing about a recovery.
-        is_unknown = self._latest.gradient == 0 and self._has_theta_grown(THETA_FACTOR)
-        if not (are_gradients_high or is_unknown or self._is_loss_high(engine.loss)):
+        elif self._has_recovered(engine.loss):
             engine.warnings.withdraw("diverged")
 
     def has_exploded(self, engine: TrainingView) -> bool:
         """Return whether a program has diverged so badly that it should not continue from its θ."""
         if not self._is_program or "diverged" not in engine.warnings:
             return False
-        return (
-            bool(self.growth.overflow_version) or self._have_gradients_exploded or self._has_loss_exploded(engine.loss)
-        )
+        return self.growth.is_explosive or self.growth.overflow_version > 0 or self._has_loss_exploded(engine.loss)
+
+    def _is_exploding(self, loss: float) -> bool:
+        if self._have_gradients_exploded:
+            return True
+        # One outlier can raise the loss of a step by any factor, so the samples must confirm it.
+        return self._has_loss_exploded(loss) and self.growth.rises > 0 and self._has_theta_grown(RISE_FACTOR)
+
+    def _has_recovered(self, loss: float) -> bool:
+        if self.growth.is_explosive or self._is_loss_high(loss):
+            return False
+        # Steps without data say nothing about a recovery.
+        are_gradients_low = 0 < self._gradient_factor < WARNING_FACTOR / RECOVERY_FACTOR
+        return are_gradients_low or not self._has_theta_grown(THETA_FACTOR / RECOVERY_FACTOR)
 
     def _evidence(self, engine: TrainingView, is_final: bool) -> str:
         """Describe what shows that training has diverged; empty if nothing does."""
         loss = engine.loss
         steps = "1 step" if engine.step == 1 else f"{engine.step} steps"
-        is_certain = self._has_loss_exploded(loss) and self._has_theta_grown(RISE_FACTOR)
-        if is_certain or (is_final and self._is_loss_high(loss)):
+        if self._is_loss_high(loss) and (is_final or self._is_exploding(loss)):
             return f"the loss has risen from {self.first_loss.value:.6g} to {loss:.6g} in {steps}"
         if self._have_gradients_exploded or self._have_gradients_grown(engine.step):
             first = self.growth.first.gradient
             return f"the gradients have grown from {first:.3g} to {self._latest.gradient:.3g} in {steps}"
         return f"its numbers have overflowed after {steps}" if self.growth.overflow_version else ""
 
+    @property
+    def _has_loss_stayed_high(self) -> bool:
+        has_left_start = self._latest.theta > RISE_FACTOR * self.growth.first.theta
+        return self.growth.high_losses >= LASTING_STEPS and has_left_start and self.first_loss.value >= MIN_START
+
     def _is_loss_high(self, loss: float) -> bool:
+        if self._has_loss_stayed_high:
+            return True
         if self._ignores_loss or not self.first_loss.is_far_below(loss):
             return False
-        return not self._is_program or self.first_loss.value >= MIN_FIRST_LOSS or self._has_theta_grown(RISE_FACTOR)
+        if not self._is_program or self._has_theta_grown(RISE_FACTOR):
+            return True
+        first_theta = self.growth.first.theta
+        has_moved = abs(self._latest.theta - first_theta) >= MIN_THETA_CHANGE * first_theta
+        return self.first_loss.value >= MIN_START and (has_moved or loss >= WARNING_FACTOR * self.first_loss.value)
 
     def _has_loss_exploded(self, loss: float) -> bool:
-        return self._is_loss_high(loss) and loss >= EXPLOSION_FACTOR * max(self.first_loss.value, MIN_FIRST_LOSS)
+        return self._is_loss_high(loss) and loss >= EXPLOSION_FACTOR * max(self.first_loss.value, MIN_START)
 
     @property
     def _have_gradients_exploded(self) -> bool:
-        return self._gradient_factor >= EXPLOSION_FACTOR and self._has_theta_grown(THETA_FACTOR)
+        limit = EXPLOSION_FACTOR * max(self.growth.first.gradient, MIN_START)
+        return self._latest.gradient >= limit and self._has_theta_grown(THETA_FACTOR)
+
+    @property
+    def _is_theta_stuck(self) -> bool:
+        return self._has_theta_grown(THETA_FACTOR) and RECOVERY_FACTOR * self._latest.theta >= self.growth.largest_theta
 
     def _have_gradients_grown(self, steps: int) -> bool:
         is_large = self._gradient_factor >= WARNING_FACTOR + WARNING_FACTOR_PER_STEP * steps

@@ -27,6 +27,7 @@ from paramserver.wire.job.length import has_more_time
 from paramserver.wire.job.program import check_parameters
 from paramserver.wire.job.program_section import PROGRAM
 from paramserver.wire.job.schema import KEYS, MAX_STEPS, Job
+from paramserver.wire.job.states import DIVERGED
 from paramserver.wire.security.ownership import KeyIdentity
 
 _NEW_NAME_ADVICE = "To start a new run, choose another name"
@@ -157,8 +158,10 @@ class ProgramJobs:
             state = applied_state(await self._jobs.find(record.job_id))
         if state is not None and state.has_exploded:
             raise RequestError(
-                f"job {record.name} cannot continue from its saved θ, because {state.warnings.get('diverged')}. "
-                f"{_NEW_NAME_ADVICE}. To use this θ anyway, pass finished_ok=True"
+                f"job {record.name} cannot continue from its saved θ, which has exploded. "
+                f"The first sign was that {state.warnings.get('diverged')}. "
+                f"{_NEW_NAME_ADVICE}. To accept this θ anyway, and take any remaining steps from it, "
+                "pass finished_ok=True"
             )
 
     def _should_continue_as(self, record: JobRecord, saved: Job, job: Job, caller: Caller) -> bool:
@@ -207,6 +210,8 @@ class ProgramJobs:
         limit = "max_seconds" if end.cause == "time" else _unit(job)
         to_continue = f"increase {limit}" if end.status == "done" else f"run `paramserver resume {name}` first"
         advice = f"{_NEW_NAME_ADVICE}. To continue this one, {to_continue}"
+        if DIVERGED in end.reason:
+            advice = _NEW_NAME_ADVICE
         if not key.controls(record.key):
             advice = "Only its owner or an admin can continue it"
         to_accept = "" if end.status == "failed" else ". To get its result without training, pass finished_ok=True"
@@ -306,10 +311,10 @@ class ProgramJobs:
                 return ProgramProgress(end.status, end.reason, clocks, state.version, warnings, _init_to_compare(state))
         return ProgramProgress(end.status, end.reason)
 
-    async def note_not_finite(self, job_id: str, theta: float) -> None:
-        """Tell a running job of a value that is not finite; see `PollProgramRequest.not_finite_at`."""
+    async def note_not_finite(self, job_id: str, seen: pb.NotFinite) -> None:
+        """Tell a running job of a value that is not finite."""
         if (controller := self.running(job_id)) is not None:
-            controller.feed(ev.NotFiniteSeen(theta))
+            controller.feed(ev.NotFiniteSeen(seen.theta, seen.is_infinite))
             await controller.inbox.until_handled()
 
     def _describe_running_job(self, key: KeyIdentity) -> str:

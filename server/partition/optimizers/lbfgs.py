@@ -37,6 +37,10 @@ MAX_RESTARTS = len(GAIN_TOLERANCES) - 1
 #: A restart is futile if the relative decrease of the loss until the next one is below this.
 RESTART_TOLERANCE = 1e-4
 
+#: A search that would end below this share of its first loss begins afresh, unless the loss is almost 0.
+OUTDATED_LOSS_SHARE = 1e-6
+EXACT_FIT_LOSS = 1e-6
+
 #: A relative error of θ below this counts as rounding. Direct solvers leave errors of this size.
 MIN_THETA_ERROR = 1e-13
 
@@ -182,9 +186,20 @@ def _update(
             search = _accept(state, search, trial_point, loss, slopes, slope, precision)
         else:
             search = _backtrack(state, search, loss, slope, precision)
+        if not search.length and _has_outdated_scales(search):
+            state.curvature[:] = 0
+            state.scale[:] = 1
+            state.direction[:] = 0
+            # The next round is at the best θ, and counts as the first.
+            search = SearchProgress(rounds=search.rounds, length=1.0)
     state.progress[:] = search
     with np.errstate(over="ignore"):
         theta[:] = trial(state)
+
+
+def _has_outdated_scales(search: SearchProgress) -> bool:
+    """Return whether the first loss was so high that any gradient looks small, as with an exponential loss."""
+    return not search.has_curvature and EXACT_FIT_LOSS < abs(search.loss) < OUTDATED_LOSS_SHARE * search.first_loss
 
 
 def trial(state: LbfgsState) -> Array:

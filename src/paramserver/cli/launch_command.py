@@ -70,7 +70,7 @@ def launch(
     ] = 1,
     continue_from: Annotated[str, _option("ID", "Scripts: continue from this earlier run, although it differs.")] = "",
     diverged_ok: Annotated[
-        bool, typer.Option("--diverged-ok", help="Programs: continue a run even if its θ has exploded.")
+        bool, typer.Option("--diverged-ok", help="Programs: continue a run even if it has diverged badly.")
     ] = False,
     hang_limit: Annotated[
         float, _option("S", "Scripts: restart a process that hangs this long.", "1800, in a loop")

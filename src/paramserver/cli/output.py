@@ -112,7 +112,7 @@ def print_jobs(jobs: Sequence[JobSummary]) -> None:
         loss = f"{job.loss:.4g}" if job.HasField("loss") else "–"
         if job.is_loss_recent and job.HasField("loss"):
             loss += " (recent)"
-        state = name_of_end(phase(job.state), job.cause)
+        state = name_of_end(phase(job.state), job.cause) + (" (warning)" if job.has_warnings else "")
         cells = job.name, job.submitted_by or "–", job.key, submitted, state, steps, loss
         table.add_row(*map(Text, cells))
     console = _console()
@@ -120,7 +120,7 @@ def print_jobs(jobs: Sequence[JobSummary]) -> None:
     console.width = 10_000
     console.print(table)
     for job in jobs:
-        if job.reason and job.state != "done":
+        if job.reason and (job.state != "done" or job.has_warnings):
             print(f"{job.name}: {job.reason}")
 
 

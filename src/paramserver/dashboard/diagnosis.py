@@ -96,7 +96,7 @@ def _result_warnings(view: Overview) -> Iterator[Finding]:
         return
     for text in view.status.warnings:
         if text.startswith(DIVERGED):
-            yield Finding("fault", "Training has diverged", _sentence(text), f"Then {_how_to_start_over(view)}.")
+            yield Finding("fault", "Training has diverged", _sentence(text))
         else:
             yield Finding("warning", "The result may be poor", _sentence(text))
 

@@ -50,6 +50,10 @@ _TORCH_CONVERSIONS = {"float32": ".float()", "float64": ".double()"}
 Named = Mapping[str, Any] | Iterable[tuple[str, Any]]
 
 
+class InfiniteValue(NotFinite):
+    """A gradient or a loss holds an infinity. `push` tells the server, and raises a plain `NotFinite`."""
+
+
 def by_name(label: str, values: Named) -> Mapping[str, Any]:
     """Return values as a mapping; raise `ModelError` if they are neither that nor pairs with different names."""
     mapping: Any = values
@@ -288,7 +292,7 @@ def write_gradient(
         )
     # Convert to a Python int, because a numpy integer would promote the products to float64.
     samples = int(samples)
-    loss = math.nan if loss is None else checked_loss(loss.detach() if _is_torch_tensor(loss) else loss)
+    loss = math.nan if loss is None else _checked_loss(loss.detach() if _is_torch_tensor(loss) else loss)
     if not isinstance(gradient, dict) or gradient.keys() != out.keys():
         _check_gradient_names(gradient, out, tables)
     rows = {}
@@ -307,6 +311,15 @@ def write_gradient(
             wanted[name] = keys
             _check_finite(name, values, rows[name])
     return Gradient(loss, rows, samples, is_packed=True, is_gathered=True), wanted
+
+
+def _checked_loss(loss: Any) -> float:
+    try:
+        return checked_loss(loss)
+    except NotFinite as error:
+        if abs(loss) == math.inf:
+            raise InfiniteValue(str(error)) from None
+        raise
 
 
 def _check_gradient_names(gradient: Any, tensors: Collection[str], tables: Collection[str]) -> None:
@@ -342,4 +355,5 @@ def _check_finite(name: str, values: Array, scaled: Array) -> None:
         return
     wrong = values[~np.isfinite(values)]
     fault = f"holds {wrong[0]}" if wrong.size else "overflows when it is multiplied by samples"
-    raise NotFinite(f"gradient {name!r} {fault}")
+    error_class = InfiniteValue if np.isinf(scaled).any() else NotFinite
+    raise error_class(f"gradient {name!r} {fault}")

@@ -109,10 +109,10 @@ class Calls:
         return response.job_id, Job.from_json(response.job_json)
 
     def poll(
-        self, job_id: str, shards: Iterable[int] = (), not_finite_at: float | None = None
+        self, job_id: str, shards: Iterable[int] = (), not_finite: pb.NotFinite | None = None
     ) -> pb.PollProgramResponse | None:
         """Return the state of a job and the clocks of some shards; None if the server does not answer this one call."""
-        request = pb.PollProgramRequest(job_id=job_id, shards=shards, not_finite_at=not_finite_at)
+        request = pb.PollProgramRequest(job_id=job_id, shards=shards, not_finite=not_finite)
         try:
             response: pb.PollProgramResponse = self._stub.PollProgram(request)
         except grpc.RpcError as failure:

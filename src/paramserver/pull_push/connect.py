@@ -143,6 +143,9 @@ def connect(
             shapes = {tensor: values.shape for tensor, values in dense.items()}
             workers = _checked_workers(workers, rank)
             job = program_job(shapes, tables, workers, rank is not None, settings, len(calls.addresses))
+            # The job cannot tell this option from its default, which is also the value that people give most often.
+            if "decay_rate" in settings and job.optimizer.schedule != "step":
+                raise RequestError("decay_rate needs schedule='step' and decay_steps: add both, or leave it out")
             job_id, job = _open(calls, name, job, finished_ok)
             initial_theta = dict(sorted(dense.items())) | rows
         identity = _identity(job_id, job, rank, repeat, initial_theta)

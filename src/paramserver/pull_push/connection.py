@@ -15,6 +15,7 @@ from paramserver.pull_push import held_jobs
 from paramserver.pull_push.arrays import (
     NO_DATA_ADVICE,
     NO_KEYS,
+    InfiniteValue,
     Named,
     by_name,
     check_names,
@@ -269,7 +270,7 @@ class Connection:
             try:
                 copied, wanted = write_gradient(gradient, samples, loss, step.buffer, self._tables, self._pulled_keys)
             except NotFinite as error:
-                raise NotFinite(f"{error}. {self._report_not_finite(step)}") from None
+                raise NotFinite(f"{error}. {self._report_not_finite(step, error)}") from None
             self._step = self._yielded_at = None
             self._source.push(step, Push(copied, wanted, min(version, step.version), time.perf_counter() - yielded_at))
             if self._may_repeat and self._job.server.durability != "log":
@@ -277,10 +278,11 @@ class Connection:
             self._source.wait_until_confirmed()
             step = self._source.repeated_step(step)
 
-    def _report_not_finite(self, step: Step) -> str:
+    def _report_not_finite(self, step: Step, error: NotFinite) -> str:
         """Let the server judge whether a value that is not finite is an overflow, and return advice for the user."""
         theta = magnitude([*step.theta.values(), *self._pulled_rows.values()])
-        progress = self._calls.poll(self._job_id, not_finite_at=theta) or pb.PollProgramResponse()
+        seen = pb.NotFinite(theta=theta, is_infinite=isinstance(error, InfiniteValue))
+        progress = self._calls.poll(self._job_id, not_finite=seen) or pb.PollProgramResponse()
         for text in progress.warnings:
             if text.startswith(DIVERGED):
                 return f"Nothing was pushed, and {text}"
@@ -343,6 +345,8 @@ class Connection:
         """Log what the loop could not have noticed after its last step: new warnings, and a crash of the server."""
         if self._source.end is not None:
             return
+        # Leave first, because the server judges the loss when the last worker has left.
+        self._source.leave()
         progress = self._calls.poll(self._job_id, self._source.pushed_shards)
         if progress is not None:
             self._source.warn_once(progress.warnings)

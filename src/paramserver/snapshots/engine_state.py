@@ -86,6 +86,11 @@ class Growth(BaseModel):
     #: How often the gradients have risen, and their magnitude at the last rise.
     rises: int = 0
     peak: float = 0.0
+    #: Consecutive steps whose loss was clearly above the first.
+    high_losses: int = 0
+    largest_theta: float = 0.0
+    #: Whether the loss or the gradients have grown a millionfold, and θ has not come back since.
+    is_explosive: bool = False
     #: The version at the last overflow; 0 if there was none, or training has recovered.
     overflow_version: int = 0
 

@@ -90,7 +90,7 @@ class ListJobsResponse(_message.Message):
     def __init__(self, jobs: _Optional[_Iterable[_Union[JobSummary, _Mapping]]] = ..., keeps_results: bool = ...) -> None: ...
 
 class JobSummary(_message.Message):
-    __slots__ = ("job_id", "name", "key", "submitted_by", "model", "state", "reason", "submitted_at", "started_at", "ended_at", "steps", "total_steps", "loss", "is_loss_recent", "cause")
+    __slots__ = ("job_id", "name", "key", "submitted_by", "model", "state", "reason", "submitted_at", "started_at", "ended_at", "steps", "total_steps", "loss", "is_loss_recent", "cause", "has_warnings")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -106,6 +106,7 @@ class JobSummary(_message.Message):
     LOSS_FIELD_NUMBER: _ClassVar[int]
     IS_LOSS_RECENT_FIELD_NUMBER: _ClassVar[int]
     CAUSE_FIELD_NUMBER: _ClassVar[int]
+    HAS_WARNINGS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     name: str
     key: str
@@ -121,7 +122,8 @@ class JobSummary(_message.Message):
     loss: float
     is_loss_recent: bool
     cause: _common_pb2.Cause
-    def __init__(self, job_id: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., submitted_by: _Optional[str] = ..., model: _Optional[str] = ..., state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., submitted_at: _Optional[float] = ..., started_at: _Optional[float] = ..., ended_at: _Optional[float] = ..., steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., loss: _Optional[float] = ..., is_loss_recent: bool = ..., cause: _Optional[_Union[_common_pb2.Cause, str]] = ...) -> None: ...
+    has_warnings: bool
+    def __init__(self, job_id: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., submitted_by: _Optional[str] = ..., model: _Optional[str] = ..., state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., submitted_at: _Optional[float] = ..., started_at: _Optional[float] = ..., ended_at: _Optional[float] = ..., steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., loss: _Optional[float] = ..., is_loss_recent: bool = ..., cause: _Optional[_Union[_common_pb2.Cause, str]] = ..., has_warnings: bool = ...) -> None: ...
 
 class ResumeRequest(_message.Message):
     __slots__ = ("job", "finished_steps", "chunk")

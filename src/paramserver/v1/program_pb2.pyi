@@ -29,14 +29,22 @@ class OpenProgramResponse(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ...) -> None: ...
 
 class PollProgramRequest(_message.Message):
-    __slots__ = ("job_id", "shards", "not_finite_at")
+    __slots__ = ("job_id", "shards", "not_finite")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
-    NOT_FINITE_AT_FIELD_NUMBER: _ClassVar[int]
+    NOT_FINITE_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     shards: _containers.RepeatedScalarFieldContainer[int]
-    not_finite_at: float
-    def __init__(self, job_id: _Optional[str] = ..., shards: _Optional[_Iterable[int]] = ..., not_finite_at: _Optional[float] = ...) -> None: ...
+    not_finite: NotFinite
+    def __init__(self, job_id: _Optional[str] = ..., shards: _Optional[_Iterable[int]] = ..., not_finite: _Optional[_Union[NotFinite, _Mapping]] = ...) -> None: ...
+
+class NotFinite(_message.Message):
+    __slots__ = ("theta", "is_infinite")
+    THETA_FIELD_NUMBER: _ClassVar[int]
+    IS_INFINITE_FIELD_NUMBER: _ClassVar[int]
+    theta: float
+    is_infinite: bool
+    def __init__(self, theta: _Optional[float] = ..., is_infinite: bool = ...) -> None: ...
 
 class PollProgramResponse(_message.Message):
     __slots__ = ("state", "reason", "clocks", "rollback", "version", "warnings", "init_sha256")

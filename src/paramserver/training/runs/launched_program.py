@@ -139,7 +139,7 @@ def _announce_new_run(run: Path, changes: Sequence[str]) -> None:
         file = earlier[0].theta_file
         path = json.dumps(file.as_posix(), ensure_ascii=False)
         init = f"safetensors.numpy.load_file({path})" if file.name == THETA_FILE else f"dict(np.load({path}))"
-        advice += f". To start from the last usable result, pass init={init} to ps.connect"
+        advice += f". To start from an earlier θ instead of your init, pass init={init} to ps.connect"
     log.warning("a new run begins, because %s. %s", "; ".join(changes) or "the program imports other files", advice)
 
 
@@ -169,8 +169,9 @@ def _continue_earlier_job(client: RunClient, diverged_ok: bool) -> None:
     # The ranks cannot check this: they pass `finished_ok`, so that one that is killed can always return.
     if status.has_exploded and not diverged_ok and (is_resumed or status.state not in FINAL_STATES):
         raise RequestError(
-            f"this run cannot continue from its saved θ, because {'. Also, '.join(status.warnings)}. To start a new "
-            "run, edit the program or add --name NEW. To continue anyway, add --diverged-ok"
+            "this run cannot continue from its saved θ, which has exploded. "
+            f"The first sign was that {'. Also, '.join(status.warnings)}. To start a new run, edit the program or add "
+            "--name NEW. To continue anyway, add --diverged-ok"
         )
     if is_resumed:
         client.resume(status.job_id)
