@@ -450,6 +450,8 @@ class ControlClient:
         return pulled, status
 
     def _log_warnings(self, pulled: Pulled, name: str) -> None:
+        if self._last_status.job_id == pulled.job_id:
+            name = self._last_status.name
         for text in map(printable, pulled.warnings):
             if (pulled.job_id, text) not in self._seen_warnings:
                 self._seen_warnings.add((pulled.job_id, text))

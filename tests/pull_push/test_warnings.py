@@ -197,6 +197,11 @@ HEALTHY: dict[str, tuple[Model, dict[str, Any]]] = {
     "optimum with decay": (line(SCALED, has_loss=True), {"w": 2 + 1e-15, "weight_decay": 0.1}),
     "optimum with a lucky first batch": (lambda w, step: (w - 2.01, 0.1 if step else 0.002), {"w": 2.0}),
     "optimum that moves": (lambda w, step: (w - (500 if step > 4 else 1e-9), None), {}),
+    "optimum near 0": (lambda w, step: (w - 0.01, 0.12 if step else 0.06), {}),
+    "noisy optimum with decay": (
+        lambda w, _: (w - 2, 0.1 + (w - 2) ** 2),
+        {"w": 2.0, "weight_decay": 0.3, "learning_rate": 0.01},
+    ),
     "saddle": (lambda w, _: (w * (w * w - 4), None), {"w": 1e-12}),
     "growing counts": (lambda _, step: (-1.0 - 10 * step, None), {"learning_rate": 1}),
     "counts after a quiet start": (lambda _, step: (-1e5 if step > 4 else -(step % 2), None), {"learning_rate": 1}),

@@ -44,7 +44,7 @@ NAN_JUMP_FACTOR = 1000
 #: A program whose first loss or gradient is below this may have started at its optimum.
 MIN_START = 1e-3
 
-#: A program's loss also counts as high if it has been above this multiple of the first for this many steps in a row.
+#: A program's loss also counts as high if each of its last steps is above each of its first, by this factor.
 LASTING_FACTOR = 1.25
 LASTING_STEPS = 20
 
@@ -104,8 +104,11 @@ class Divergence:
         """Review a program whose loss has changed. Other jobs are judged only at their end."""
         if not self._is_program:
             return
-        is_above = engine.loss > LASTING_FACTOR * self.first_loss.value
-        self.growth.high_losses = self.growth.high_losses + 1 if is_above else 0
+        growth = self.growth
+        if engine.step <= LASTING_STEPS and engine.loss > growth.early_loss:
+            growth.early_loss = engine.loss
+        is_above = engine.loss > LASTING_FACTOR * max(growth.early_loss, self.first_loss.value)
+        growth.high_losses = growth.high_losses + 1 if is_above else 0
         if self.first_loss.is_far_below(engine.loss) or "diverged" in engine.warnings:
             self.review(engine, effects)
 
@@ -135,6 +138,8 @@ class Divergence:
     def _has_recovered(self, loss: float) -> bool:
         if self.growth.is_explosive or self._is_loss_high(loss):
             return False
+        if self.first_loss.value >= MIN_START and loss > LASTING_FACTOR * self.first_loss.value:
+            return False
         # Steps without data say nothing about a recovery.
         are_gradients_low = 0 < self._gradient_factor < WARNING_FACTOR / RECOVERY_FACTOR
         return are_gradients_low or not self._has_theta_grown(THETA_FACTOR / RECOVERY_FACTOR)
@@ -152,8 +157,9 @@ class Divergence:
 
     @property
     def _has_loss_stayed_high(self) -> bool:
-        has_left_start = self._latest.theta > RISE_FACTOR * self.growth.first.theta
-        return self.growth.high_losses >= LASTING_STEPS and has_left_start and self.first_loss.value >= MIN_START
+        # Weight decay can also raise the loss of a good first θ, but it makes θ smaller.
+        has_grown = self._latest.theta > (1 + MIN_THETA_CHANGE) * self.growth.first.theta
+        return self.growth.high_losses >= LASTING_STEPS and has_grown and self.first_loss.value >= MIN_START
 
     def _is_loss_high(self, loss: float) -> bool:
         if self._has_loss_stayed_high:

@@ -86,7 +86,8 @@ class Growth(BaseModel):
     #: How often the gradients have risen, and their magnitude at the last rise.
     rises: int = 0
     peak: float = 0.0
-    #: Consecutive steps whose loss was clearly above the first.
+    #: The highest loss of the first steps, and the number of consecutive steps whose loss was clearly above it.
+    early_loss: float = 0.0
     high_losses: int = 0
     largest_theta: float = 0.0
     #: Whether the loss or the gradients have grown a millionfold, and θ has not come back since.
