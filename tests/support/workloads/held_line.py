@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -99,8 +100,13 @@ class HeldLine:
 
     def files_with(self, text: str) -> list[Path]:
         """Return the files in the state directories that contain a text."""
-        files = [file for file in self.folder.glob("state-*/**/*") if file.is_file()]
-        return [file.relative_to(self.folder) for file in files if text.encode() in file.read_bytes()]
+        files = []
+        for file in self.folder.glob("state-*/**/*"):
+            # A server may rename or remove a file meanwhile, as it does after each snapshot.
+            with suppress(FileNotFoundError):
+                if file.is_file() and text.encode() in file.read_bytes():
+                    files.append(file.relative_to(self.folder))
+        return files
 
     def check_result(self, name: str) -> None:
         """Check that a job has the result of plain gradient descent."""
