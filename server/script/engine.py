@@ -69,7 +69,7 @@ class ScriptEngine:
     #: The job never waits for a validation, because a script validates its model itself.
     is_finishing = False
     is_paused_for_scores = False
-    is_loss_recent = False
+    is_loss_recent = True
 
     def __init__(self, job: Job, term: int, round: int, now: float) -> None:
         self.job = job

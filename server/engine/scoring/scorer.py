@@ -85,7 +85,7 @@ class Scorer:
             return False
         if not engine.job.has_final_loss or self._needs_validation(engine):
             return False
-        best_version = self.validation.state.best_version
+        best_version = self.validation.state.best_version if engine.job.returns_best else 0
         self._final = FinalLoss(engine, 0 if best_version == engine.version else best_version)
         self.final_began_at = now
         effects.append(ev.BeginFinalLoss())

@@ -56,9 +56,9 @@ class Result:
             built-in linear model's weights apply to unscaled data, and can be float64. For embedding tables, see
             `Client.pull`.
         history: one named tuple for each step, with the fields `step`, `version`, `seconds`, `loss`, `samples` and
-            `epoch`. Outside `sync`, these losses come from recent pushes, and can be far below the loss of `theta`.
+            `epoch`. These losses come from recent pushes and may include penalties, so they differ from `final_loss`.
         final_loss: the loss of `theta` on the training data, without penalties. It is computed if a job is done and
-            its mode is not `sync`, on a sample if the data is large. Otherwise None.
+            not private, on a sample if the data is large. Otherwise None.
         metrics: metrics on the test data, with names that start with `test_`; empty if the job has no test data.
         steps: number of steps that the job has finished.
         seconds: duration of training, without start-up and evaluation.
@@ -121,8 +121,8 @@ class Result:
 
     @property
     def is_loss_recent(self) -> bool:
-        """Whether `loss` comes from recent pushes, because a job outside `sync` has ended without its `final_loss`."""
-        return self.final_loss is None and self.job.train.mode != "sync"
+        """Whether `loss` comes from recent pushes, because the job has ended without its `final_loss`."""
+        return self.final_loss is None
 
     @property
     def optimizer(self) -> str:

@@ -274,7 +274,7 @@ class TrainingAttempt:
             self._update_result(timeline=timeline, deaths=deaths)
         self._update_result(status=status.state, cause=status.cause, reason=status.reason)
         self._update_result(steps=View(status).step, seconds=status.seconds)
-        if View(status).mode != "sync" and not status.is_loss_recent:
+        if not status.is_loss_recent:
             self._update_result(final_loss=status.loss)
         result = self._evaluate_result(status) if self._result.theta else self._result
         self._is_over = True
