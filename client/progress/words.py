@@ -83,5 +83,5 @@ def natural_order(name: str) -> list[tuple[int, str]]:
 
 
 def name_of_loss(is_recent: bool) -> str:
-    """Return the name of a job's loss. A recent loss comes from the last pushes, and is not that of any one θ."""
+    """Return the name of a job's loss. A recent loss comes from the last pushes, and is not that of the result."""
     return "recent loss" if is_recent else "loss"

@@ -387,7 +387,7 @@ class Grant(NamedTuple):
     heartbeat_s: float | None = None
     #: The worker may add the gradients before it sends them.
     sums: bool = False
-    #: For `Kind.LOSS`: the version of the best θ, if that is to be scored instead of the current one; otherwise 0.
+    #: For `Kind.LOSS`: the version of the result, if it differs from the θ that workers pull; otherwise 0.
     best_version: int = 0
 
 

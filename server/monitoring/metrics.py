@@ -35,7 +35,8 @@ def training_metrics(totals: Totals, status: pb.StatusResponse, unix_time: float
     yield CounterMetricFamily("paramserver_steps", "Training steps completed.", totals.steps)
     yield CounterMetricFamily("paramserver_examples", "Examples in the applied gradients.", totals.examples)
     if status.HasField("loss"):
-        yield GaugeMetricFamily("paramserver_loss", "Training loss of the current job.", status.loss)
+        description = "Recent loss of the current job, or the loss of its result once that is scored."
+        yield GaugeMetricFamily("paramserver_loss", description, status.loss)
 
     state = enum_name(pb.JobState, status.state)
     yield _by_label(

@@ -86,7 +86,7 @@ def send_parameters(session: Session, store: Store, message: pb.TrainResponse) -
 
 def send_rows(session: Session, pull: pb.PullRows, payload: memoryview, store: Store | None) -> ev.Event:
     """Send the rows of an embedding table that a worker needs for its batch; return the event for the engine."""
-    if pull.best and (store is None or store.best is None or store.best.version != pull.best):
+    if pull.best and (store is None or not store.has_version(pull.best)):
         # A follower may not have received the command to keep this θ yet. The worker asks again.
         reason = f"version {pull.best} is not the best θ on this server"
         send_refusal(session, ev.Refuse(session.name, pull.shard, pull.step, ev.Code.STALE, reason))
@@ -103,6 +103,6 @@ def send_rows(session: Session, pull: pb.PullRows, payload: memoryview, store: S
         return ev.Misbehaved(session.name, pull.shard, pull.step, reason, error.fault)
     session.sent += rows.nbytes
     session.totals.bytes_sent += rows.nbytes
-    # The message keeps the array until it is sent. That is safe, because it is a copy or a part of the best θ.
+    # The message keeps the array until it is sent. That is safe, because it is a copy.
     session.send(frame(pb.TrainResponse(rows=pb.Rows(number=pull.number)), rows))
     return ev.Heartbeat(session.name)

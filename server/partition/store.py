@@ -194,21 +194,27 @@ class Store:
         self.former_best = self.best if is_extra else None
         self.best = Frozen(version, theta, tables)
 
+    def has_version(self, version: int) -> bool:
+        """Return whether a version is that of the best θ or of the current one."""
+        return version == self.version or (self.best is not None and version == self.best.version)
+
     def read_best(self, pull: pb.PullRows, payload: memoryview) -> Array:
-        """Return a range of the best θ, or rows of one of its tables; see `PullRows.best`.
+        """Return a range of the best or the current θ, or rows of one of its tables; see `PullRows.best`.
 
         Raises:
             TensorError: if the request is invalid.
         """
-        best = self.best
-        assert best is not None
+        best = self.best if self.best is not None and self.best.version == pull.best else None
         if not pull.count and self.tables is not None:
+            if best is None:
+                return self.tables.read(pull.table, payload)
             return self.tables.read_copy(best.tables, pull.table, payload)
-        if not 0 < pull.count <= min(CHUNK_BYTES // best.theta.itemsize, best.theta.size - pull.offset):
+        theta = self.theta if best is None else best.theta
+        if not 0 < pull.count <= min(CHUNK_BYTES // theta.itemsize, theta.size - pull.offset):
             raise TensorError(
-                f"{pull.count} values at offset {pull.offset} are not a chunk of {best.theta.size} values"
+                f"{pull.count} values at offset {pull.offset} are not a chunk of {theta.size} values"
             )
-        return best.theta[pull.offset : pull.offset + pull.count]
+        return theta[pull.offset : pull.offset + pull.count].copy()
 
     def memory_shortage(self) -> str:
         """Return why this server is about to run out of memory, see `TableMemory.shortage`; usually empty."""

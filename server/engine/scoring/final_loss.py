@@ -19,11 +19,12 @@ from paramserver.server.engine.view import TrainingView
 #: The job ends without its final loss if the missing shards have had no worker, or an overdue one, for this long.
 PATIENCE_S = 30.0
 
-_CONSEQUENCE = "so the reported loss is that of recent pushes, which can be far below the loss of the result"
+_CONSEQUENCE = "so the reported loss is that of recent pushes, which can be far from the loss of the result"
+NOT_SCORED = f"the result could not be scored on the training data, {_CONSEQUENCE}"
 
 
 class FinalLoss:
-    """One scoring of the training data. `best_version` is the version of the result; 0 if that is the current θ."""
+    """One scoring of the training data. `best_version` is the version of the result; 0 if workers have that θ."""
 
     def __init__(self, engine: TrainingView, best_version: int) -> None:
         self.best_version = best_version
@@ -52,7 +53,7 @@ class FinalLoss:
         parts = [scored.training for scored in self.round.received() if scored.training is not None]
         denominator = sum(part.denominator for part in parts)
         if not all(part.HasField("denominator") for part in parts) or not denominator > 0:
-            effects.append(ev.Warn(f"the result could not be scored on the training data, {_CONSEQUENCE}"))
+            effects.append(ev.Warn(NOT_SCORED))
             return None
         # Avoid `sum`: the last bits of its result depend on the Python version.
         total = 0.0

@@ -12,7 +12,7 @@ from paramserver.server.engine import line_search
 from paramserver.server.engine.assignments import available_shards
 from paramserver.server.engine.events import Assignment, Effect, Kind
 from paramserver.server.engine.health import failures
-from paramserver.server.engine.scoring.final_loss import FinalLoss
+from paramserver.server.engine.scoring.final_loss import NOT_SCORED, FinalLoss
 from paramserver.server.engine.scoring.scoring_round import ScoringRound
 from paramserver.server.engine.scoring.validation import SiteScores, Validation
 from paramserver.server.engine.view import TrainingView
@@ -79,17 +79,25 @@ class Scorer:
     def advance_final_loss(self, engine: TrainingView, effects: list[Effect], now: float) -> bool:
         """Begin or end the final loss of a job that `is_finishing`. Return whether waiting workers now have work."""
         if self._final is not None:
-            if self._final.is_over(engine, now):
+            if not self._is_final_over and self._final.is_over(engine, now):
                 self.final_loss = self._final.result(engine, effects)
                 self._is_final_over = True
             return False
         if not engine.job.has_final_loss or self._needs_validation(engine):
             return False
         best_version = self.validation.state.best_version if engine.job.returns_best else 0
-        self._final = FinalLoss(engine, 0 if best_version == engine.version else best_version)
+        version = best_version or engine.version
+        # With `int8` and `int4`, the server rounds its own θ too. Only `bf16` gives the workers a different one.
+        workers_have_result = version == engine.version and engine.job.wire.pull != "bf16"
+        self._final = FinalLoss(engine, 0 if workers_have_result else version)
         self.final_began_at = now
         effects.append(ev.BeginFinalLoss())
         return True
+
+    def abandon_final_loss(self, reason: str, effects: list[Effect]) -> None:
+        """Let the job end without its final loss, because the workers have failed to compute it."""
+        effects.append(ev.Warn(f"{NOT_SCORED}: {reason}"))
+        self._is_final_over = True
 
     def is_complete(self, engine: TrainingView) -> bool:
         """Return whether a job that `is_finishing` has its last validation and its final loss, if it needs them."""

@@ -187,6 +187,7 @@ class Result:
             "steps": self.steps,
             "seconds": self.seconds,
             "loss": self.loss,
+            "is_loss_recent": self.is_loss_recent,
             "final_loss": self.final_loss,
             "bytes_exchanged": self.bytes_exchanged,
             "gradient_counts": self.gradient_counts,
