@@ -211,9 +211,7 @@ class Store:
             return self.tables.read_copy(best.tables, pull.table, payload)
         theta = self.theta if best is None else best.theta
         if not 0 < pull.count <= min(CHUNK_BYTES // theta.itemsize, theta.size - pull.offset):
-            raise TensorError(
-                f"{pull.count} values at offset {pull.offset} are not a chunk of {theta.size} values"
-            )
+            raise TensorError(f"{pull.count} values at offset {pull.offset} are not a chunk of {theta.size} values")
         return theta[pull.offset : pull.offset + pull.count].copy()
 
     def memory_shortage(self) -> str:

@@ -97,8 +97,9 @@ def test_heartbeats_continue_while_data_is_read_or_user_code_runs(monkeypatch: p
         "reading": 1,
         "preparing": 1,
         "init": 1,
-        "keys": 4,
-        "a step": 4,
+        # Each of the two shards has two steps and the final loss.
+        "keys": 6,
+        "a step": 6,
     }
 
 

@@ -13,7 +13,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.engine.assignments import available_shards
 from paramserver.server.engine.events import Assignment, Effect, Kind
 from paramserver.server.engine.health.no_progress import waited_s
-from paramserver.server.engine.scoring.scoring_round import ScoringRound
+from paramserver.server.engine.scoring.scoring_round import ScoringRound, spare_sites
 from paramserver.server.engine.view import TrainingView
 
 #: The job ends without its final loss if the missing shards have had no worker, or an overdue one, for this long.
@@ -40,7 +40,13 @@ class FinalLoss:
 
     def is_over(self, engine: TrainingView, now: float) -> bool:
         """Return whether all shards are scored, or the others are not worth waiting for."""
-        return all(waited_s(engine, shard, now) >= PATIENCE_S for shard in self.round.pending)
+        pending = self.round.pending
+        if any(waited_s(engine, shard, now) < 0 for shard in pending):
+            return False
+        missing_sites = {engine.sites.name_of(shard) for shard in pending}
+        if len(missing_sites) <= spare_sites(engine):
+            return True
+        return all(waited_s(engine, shard, now) >= PATIENCE_S for shard in pending)
 
     def result(self, engine: TrainingView, effects: list[Effect]) -> float | None:
         """Return the mean loss over the rows of all shards, infinity if it is not finite; None if any are missing."""

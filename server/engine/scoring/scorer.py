@@ -13,7 +13,7 @@ from paramserver.server.engine.assignments import available_shards
 from paramserver.server.engine.events import Assignment, Effect, Kind
 from paramserver.server.engine.health import failures
 from paramserver.server.engine.scoring.final_loss import NOT_SCORED, FinalLoss
-from paramserver.server.engine.scoring.scoring_round import ScoringRound
+from paramserver.server.engine.scoring.scoring_round import ScoringRound, spare_sites
 from paramserver.server.engine.scoring.validation import SiteScores, Validation
 from paramserver.server.engine.view import TrainingView
 from paramserver.wire.job.schema import HELD_OUT
@@ -78,8 +78,10 @@ class Scorer:
 
     def advance_final_loss(self, engine: TrainingView, effects: list[Effect], now: float) -> bool:
         """Begin or end the final loss of a job that `is_finishing`. Return whether waiting workers now have work."""
+        if self._is_final_over:
+            return False
         if self._final is not None:
-            if not self._is_final_over and self._final.is_over(engine, now):
+            if self._final.is_over(engine, now):
                 self.final_loss = self._final.result(engine, effects)
                 self._is_final_over = True
             return False
@@ -94,16 +96,17 @@ class Scorer:
         effects.append(ev.BeginFinalLoss())
         return True
 
-    def abandon_final_loss(self, reason: str, effects: list[Effect]) -> None:
-        """Let the job end without its final loss, because the workers have failed to compute it."""
+    def abandon_final_loss(self, engine: TrainingView, reason: str, effects: list[Effect]) -> bool:
+        """Give up the final loss after the workers have failed. Return False if the job still needs more than that."""
+        if not engine.is_finishing or self._needs_validation(engine):
+            return False
         effects.append(ev.Warn(f"{NOT_SCORED}: {reason}"))
         self._is_final_over = True
+        return True
 
     def is_complete(self, engine: TrainingView) -> bool:
         """Return whether a job that `is_finishing` has its last validation and its final loss, if it needs them."""
-        if self._final is not None:
-            return self._is_final_over
-        return not (engine.job.has_final_loss or self._needs_validation(engine))
+        return self._is_final_over or not (engine.job.has_final_loss or self._needs_validation(engine))
 
     def _needs_validation(self, engine: TrainingView) -> bool:
         # After early stopping, the result is an earlier θ.
@@ -156,9 +159,7 @@ class Scorer:
             self.round = ScoringRound(self.validation.shards, engine.leases)
         if self.round.begin(engine.version, may_change=not (engine.policy.has_rounds or engine.is_finishing)):
             return True, None
-        # Only a site may be left out. Any other part can be scored by another worker.
-        backups = engine.job.train.backup_workers if engine.policy.quorum and engine.job.data.sites else 0
-        if not self.round.is_complete(backups, engine.deadlines, now):
+        if not self.round.is_complete(spare_sites(engine), engine.deadlines, now):
             return False, None
         if self.validation.is_divided and not self.round.has_validation_rows():
             cause = "every row has a weight of 0, an ignored target, or an empty cell for which data.missing drops it"

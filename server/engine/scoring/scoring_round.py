@@ -17,6 +17,7 @@ from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.leases import Leases
 from paramserver.server.engine.placement.sites import Sites
 from paramserver.server.engine.scoring.validation import SiteScores
+from paramserver.server.engine.view import TrainingView
 from paramserver.v1.paramserver_pb2 import ScoreSums
 from paramserver.wire.statistics.score_sums import INEXACT_AUC_WARNING, TOLERATED_AUC_ERROR, auc_error, combined_scores
 
@@ -96,6 +97,11 @@ class ScoringRound:
     def _is_computing(self, shard: int) -> bool:
         state = self._leases.shards[shard]
         return state.busy and state.holder is not None and not self._leases.workers[state.holder].validates
+
+
+def spare_sites(engine: TrainingView) -> int:
+    """Return how many sites a scoring need not wait for. Without sites, another worker can score any part."""
+    return engine.job.train.backup_workers if engine.policy.quorum and engine.job.data.sites else 0
 
 
 def _scores(parts: Sequence[ScoreSums]) -> dict[str, float]:

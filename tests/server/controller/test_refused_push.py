@@ -67,7 +67,7 @@ def test_only_the_valid_push_after_a_refused_one_counts(numbers: dict[str, float
     training.pull()
     training.push(0, 1.0)
     training.push(1, 2.0)
-    assert training.controller.engine.phase == "done"
+    assert training.controller.engine.is_scoring_result
     assert training.controller.store is not None
     assert training.controller.store.theta.tolist() == [-3.0]
 

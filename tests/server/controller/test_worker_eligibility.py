@@ -75,7 +75,9 @@ def test_a_worker_that_lacks_a_feature_gets_no_work_and_others_continue() -> Non
     assert workers.say("old", pull=pb.PullWork()) == []
     assignment = workers.begin("new")
     push = pb.Push(term=assignment.term, samples=1, loss=1.0, pull=True)
-    *_, ended = workers.say("new", np.ones(1).tobytes(), push=push)
+    workers.say("new", np.ones(1).tobytes(), push=push)
+    sums = pb.ScoreSums(loss=9.0, denominator=9.0)
+    *_, ended = workers.say("new", scores=pb.Scores(term=assignment.term, step=1, version=1, training=sums))
     assert ended.ended.status == pb.JOB_STATE_DONE
     assert answers(workers.sessions["old"]) == []
 

@@ -11,6 +11,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, Code, Kind
 from paramserver.server.engine.policies import make_policy, slowest_shards, why_it_waits
+from paramserver.server.engine.scoring.final_loss import PATIENCE_S
 from paramserver.server.engine.stopping import all_complete
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job, TrainSection
@@ -68,7 +69,7 @@ def test_gradients_after_the_last_step_in_the_same_message_are_refused() -> None
     good = cluster.header("a")
     effects = cluster.feed(ev.Pushed((good, good, *[good._replace(shard=7)] * 3), pull=True))
     assert [e.status for e in effects if isinstance(e, ev.End)] == ["done"]
-    assert refusals(effects) == [Code.FENCED, *[Code.INVALID] * 3]
+    assert refusals(effects) == [Code.DUPLICATE, *[Code.INVALID] * 3]
     assert cluster.engine.phase == "done"
 
 
@@ -310,8 +311,8 @@ def run_with_losses(losses: list[float], **stop: Any) -> tuple[ev.End | None, in
     cluster = training("a", shards=1, **stop)
     for number, loss in enumerate(losses, start=1):
         cluster.finish("a", loss=loss)
-        if (end := cluster.ended()) is not None:
-            return end, number
+        if cluster.engine.is_finishing:
+            return cluster.score_result(), number
     return None, len(losses)
 
 
@@ -340,16 +341,20 @@ def test_training_stops_when_the_gradient_norm_has_been_small_for_three_rounds()
     cluster = training("a", shards=1, tolerance=1e-3)
     for norm in (1e-4, 1e-2, 1e-4, 1e-4):
         assert cluster.feed(ev.Measured(norm)) == []
-    assert cluster.feed(ev.Measured(1e-4)) == [
-        ev.End("done", "converged: gradient norm 0.0001 below 0.001 3 times"),
-    ]
+    assert cluster.feed(ev.Measured(1e-4)) == [ev.BeginFinalLoss()]
+    assert cluster.score_result() == ev.End("done", "converged: gradient norm 0.0001 below 0.001 3 times")
 
 
 def test_training_stops_at_the_time_limit_even_if_no_worker_pushes() -> None:
     cluster = training("a", shards=1, max_seconds=4.0)
     assert cluster.engine.next_deadline() <= START + 4
     cluster.now = START + 4
-    assert cluster.feed(ev.Tick()) == [ev.End("done", "the time limit of 4 s is reached")]
+    assert cluster.feed(ev.Tick()) == [ev.BeginFinalLoss()]
+    for wait_s in (LEASE_S, PATIENCE_S):
+        cluster.now += wait_s
+        cluster.feed(ev.Tick())
+    assert cluster.ended() == ev.End("done", "the time limit of 4 s is reached")
+    assert (cluster.engine.ended_at, cluster.engine.is_loss_recent) == (START + 4, True)
 
 
 def test_training_stops_after_the_last_step() -> None:

@@ -388,7 +388,7 @@ class EngineMachine(RuleBasedStateMachine):
                 assert model.allows_moves
                 self.is_dealt_by_speed = True
             case ev.BeginFinalLoss():
-                assert (model.policy.mode != "sync", model.slowest()) == (True, model.total)
+                assert model.slowest() == model.total
                 model.is_scoring = True
             case ev.CombineStats():
                 assert len(model.rows) == model.shards
@@ -398,8 +398,8 @@ class EngineMachine(RuleBasedStateMachine):
                 model.over = status
                 if status == "done":
                     assert model.slowest() == model.total
-                    assert model.is_scoring == (model.policy.mode != "sync")
-                    assert self.engine.is_loss_recent or not model.is_scoring or self.is_all_scored
+                    assert model.is_scoring
+                    assert self.engine.is_loss_recent or self.is_all_scored
                 elif status == "failed":
                     assert model.failed
                     assert not model.usable() or model.is_hopeless()

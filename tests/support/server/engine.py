@@ -98,6 +98,12 @@ class Cluster:
             for worker in list(self.granted):
                 self.finish(worker)
 
+    def score_result(self) -> ev.End | None:
+        """Let the workers compute the final loss if training is over. Return the end of the job."""
+        while self.engine.is_finishing and self.granted:
+            self.finish(next(iter(self.granted)))
+        return self.ended()
+
     def shards_of(self, worker: str) -> set[int]:
         return self.engine.workers[worker].shards
 

@@ -31,7 +31,9 @@ def test_the_model_runs_in_the_calling_thread(tmp_path: Path, capsys: pytest.Cap
     result = ps.train(job, workers=0, base=tmp_path, run=tmp_path / "run")
     assert (result.status, result.steps, len(result.history)) == ("done", 3, 3)
     printed = capsys.readouterr().out.splitlines()
-    assert printed == [f"computed in {threading.get_ident()}"] * 3 * job.data.shards
+    assert printed == [f"computed in {threading.get_ident()}"] * (3 + 1) * job.data.shards, (
+        "three steps and the final loss"
+    )
 
 
 def test_in_process_training_matches_worker_processes_bit_for_bit_even_in_a_notebook(tmp_path: Path) -> None:

@@ -81,7 +81,7 @@ def test_a_step_allocates_only_one_gradient_outside_shared_memory() -> None:
         tracemalloc.stop()
     # Each of up to two threads of the optimizer has two blocks.
     scratch = 2 * 2 * (1 << 20)
-    assert len(held) == 8
+    assert len(held) == (2 + 1) * 4, "two steps and the final loss"
     assert max(held) < scratch + LARGE_VECTOR_BYTES / 2
 
 

@@ -198,7 +198,7 @@ def test_the_processes_share_large_validation_data_and_survive_a_kill(cluster: C
 
 def test_what_the_model_prints_reaches_the_log_at_once(cluster: Cluster, control: Control) -> None:
     control.train(job(task__use="models.py:Prints", train__steps=3))
-    assert cluster.logs().count("a line from the model") == 3 * 4
+    assert cluster.logs().count("a line from the model") == (3 + 1) * 4, "three steps and the final loss"
 
 
 def test_in_async_the_processes_share_a_pull(control: Control) -> None:

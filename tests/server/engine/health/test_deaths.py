@@ -179,3 +179,13 @@ def test_workers_that_die_at_random_do_not_end_the_job(seed: int) -> None:
         else:
             fleet.act(worker)
         assert not fleet.engine.ended, fleet.engine.reason
+
+
+def test_a_final_loss_that_kills_its_workers_does_not_fail_the_job() -> None:
+    fleet = Fleet(1, shards=1, steps=2)
+    while not fleet.engine.is_finishing:
+        fleet.act("w1")
+    for _ in range(MAX_DEATHS):
+        assert not fleet.engine.ended
+        fleet.die(f"w{fleet.started}")
+    assert (fleet.engine.phase, fleet.engine.version, fleet.engine.is_loss_recent) == ("done", 2, True)

@@ -72,4 +72,6 @@ def test_some_parts_may_be_empty_but_not_all(rows: tuple[int, int], phase: str) 
     training.join("a")
     for _ in rows:
         training.act(training.until(Kind.VALIDATION))
+    if not training.engine.ended:
+        training.finish()
     assert training.engine.phase == phase
