@@ -23,6 +23,9 @@ if sys.platform == "win32":
 else:
     TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
+#: A program may exit on any signal, such as the SIGUSR1 with which a scheduler announces its time limit.
+_ALL_SIGNALS = signal.valid_signals()
+
 #: How often an event loop on Windows wakes up, so that Python can run signal handlers.
 _WAKE_INTERVAL_S = 0.1
 
@@ -69,7 +72,7 @@ def _keep_waking(loop: asyncio.AbstractEventLoop) -> None:
 
 
 class SignalGuard:
-    """Defers termination signals while the main thread is inside `with guard`, so that updates stay atomic.
+    """Defers signals while the main thread is inside `with guard`, so that updates stay atomic.
 
     The guard is active only inside `installed`. Entering it makes no system call.
     """
@@ -88,27 +91,45 @@ class SignalGuard:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Put the guard in front of the program's handlers until the block ends."""
+        """Put the guard in front of the program's handlers until the block ends.
+
+        If a handler calls `sys.exit`, the block gets a `KeyboardInterrupt`, and the exit follows when it has ended.
+        Within the block, a `SystemExit` would be taken for an error of the user's model.
+        """
         is_main = threading.current_thread() is threading.main_thread()
-        current = {number: signal.getsignal(number) for number in TERMINATION_SIGNALS}
+        current = {int(number): signal.getsignal(number) for number in _ALL_SIGNALS}
         handlers = {number: handler for number, handler in current.items() if is_main and callable(handler)}
+        exits: list[SystemExit] = []
+        is_installed = True
+
+        def call_handler(number: int, frame: FrameType | None) -> None:
+            try:
+                handlers[number](number, frame)
+            except SystemExit as error:
+                # A handler that was installed in the block may still call ours later.
+                if not is_installed:
+                    raise
+                exits.append(error)
+                raise KeyboardInterrupt from None
 
         def guarded(number: int, frame: FrameType | None) -> None:
-            handler = partial(handlers[signal.Signals(number)], number, frame)
             if self._depth:
-                self._delayed.append(handler)
+                self._delayed.append(partial(call_handler, number, frame))
             else:
-                handler()
+                call_handler(number, frame)
 
         try:
             for number in handlers:
                 signal.signal(number, guarded)
             yield
         finally:
+            is_installed = False
             for number, handler in handlers.items():
                 # Restore the handler only if ours is still installed. A debugger may have replaced it.
                 if signal.getsignal(number) is guarded:
                     signal.signal(number, handler)
+            if exits:
+                raise exits[0] from None
 
 
 def exit_now(status: int) -> None:

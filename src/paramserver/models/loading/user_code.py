@@ -26,6 +26,7 @@ from paramserver.models.loading.error_text import describe_error
 from paramserver.models.loading.import_path import AsWritten, add_folder
 from paramserver.models.loading.imported_files import CodeFile, scan_imports
 from paramserver.models.loading.stale_modules import check_missing, check_modules, warn_of_hidden_modules
+from paramserver.system.signals import SignalGuard
 from paramserver.wire.errors import DataError, RequestError, did_you_mean
 from paramserver.wire.job.schema_errors import NAME_A_CLASS, NAME_ARRAYS
 from paramserver.wire.job.section import is_custom
@@ -75,7 +76,9 @@ def _loading() -> Iterator[list[str]]:
     """Mark a block that loads a file, which must not start anything. Yield the list of refused calls."""
     token = _refused_calls.set([])
     try:
-        yield _refused_calls.get()
+        # The guard keeps an exit in a signal handler from being taken for the end of the file.
+        with SignalGuard().installed():
+            yield _refused_calls.get()
     finally:
         _refused_calls.reset(token)
 
