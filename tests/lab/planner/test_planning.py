@@ -14,7 +14,7 @@ import paramserver as ps
 from paramserver.cli.app import main
 from paramserver.lab.planner import planning
 from paramserver.lab.trials import runner
-from paramserver.lab.trials.trial import Target, Trial
+from paramserver.lab.trials.trial import Trial
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, NotFinite, NotReady
 from tests.support.jobs import make_job
@@ -54,7 +54,9 @@ def made_up_trials(monkeypatch: pytest.MonkeyPatch) -> None:
         # Twice the batch learns twice as much in a step.
         pace = job.optimizer.learning_rate / 0.01
         curve = [(step * step_s, -step * pace) for step in range(1, 101)]
-        return Trial(method, 0, 0, 0, 0, 0, 0, 0, 0, 0, "", curve, start_s=workers, total_steps=1000, running=0.4)
+        return Trial(
+            method, 0, 0, 0, 0, 0, 0, 0, -95.5 * pace, 0, "", curve, start_s=workers, total_steps=1000, running=0.4
+        )
 
     monkeypatch.setattr(planning, "run_in_real_time", run_in_real_time)
 
@@ -83,11 +85,35 @@ def test_workers_are_doubled_until_they_no_longer_help_and_other_settings_are_tr
     assert json.loads(json.dumps(plan.summary(), allow_nan=False))["set_ups"][-1]["note"] == "diverges"
 
 
-def test_a_trial_ends_at_its_target_or_its_time_limit_but_has_a_few_steps() -> None:
-    for target, limit_s in ((None, 1e-9), (Target(1e9), 1e9)):
-        trial = runner.run_in_real_time("one process", long_job(), target, limit_s, workers=0)
-        assert runner.MIN_TRIAL_STEPS <= len(trial.curve) == trial.updates < trial.total_steps == 10**6
-        assert trial.seconds == trial.curve[-1][0]
+def test_low_losses_of_pushes_do_not_make_up_for_a_poor_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    def run_in_real_time(method: str, job: ps.Job, *_: object, **_where: int) -> Trial:
+        pace, final_loss = (10, 50.0) if job.train.mode == "async" else (1, 4.5)
+        curve = [(step, max(0, 100 - step * pace)) for step in range(1, 101)]
+        return Trial(method, 0, 0, 0, 0, 0, 0, 0, final_loss, 0, "", curve, total_steps=100)
+
+    monkeypatch.setattr(planning, "run_in_real_time", run_in_real_time)
+    steps = {each.recipe: each.steps for each in ps.plan(long_job(), workers=2).set_ups}
+    # The result of async has come half as far.
+    assert steps["async"] == pytest.approx(200, rel=0.1)
+
+
+@pytest.mark.usefixtures("made_up_trials")
+@pytest.mark.parametrize(("method", "has_advice"), [("learn", False), ("predict", True)])
+def test_a_model_with_learn_gets_no_advice_on_rates(method: str, has_advice: bool, tmp_path: Path) -> None:
+    methods = [f"    def {name}(self, *_): ...\n" for name in ("init", "loss_and_grad", method)]
+    (tmp_path / "own.py").write_text("class Model:\n" + "".join(methods))
+    train = {"local_update": "difference", "local_steps": 4, "local_learning_rate": 0.1}
+    job = ps.Job.from_dict({"task": {"use": "own.py:Model"}, "data": {"source": "builtin:linear"}, "train": train})
+    changes = {each.recipe: each.changes for each in ps.plan(job.in_folder(tmp_path), workers=2).set_ups}
+    assert ("optimizer.learning_rate" in changes["async"]) == has_advice
+
+
+def test_a_trial_has_a_few_steps_despite_its_time_limit_and_reports_the_loss_of_its_result() -> None:
+    trial = runner.run_in_real_time("one process", long_job(), 1e-4, workers=0)
+    assert runner.MIN_TRIAL_STEPS <= len(trial.curve) == trial.updates < trial.total_steps == 10**6
+    assert trial.seconds == trial.curve[-1][0]
+    result = ps.train(long_job(), steps=trial.updates, workers=0)
+    assert trial.score == pytest.approx(result.evaluate(result.job.data.source)["rmse"] ** 2, rel=1e-4)
 
 
 def test_ctrl_c_is_not_mistaken_for_the_end_of_a_trial(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,7 +138,7 @@ def test_the_command_measures_real_workers(tmp_path: Path, capsys: pytest.Captur
 
 @pytest.mark.long
 def test_the_workers_of_a_server_are_measured_but_no_running_job_is_disturbed(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("BASELINE_TRIAL_S", "TARGET_TRIAL_TIMEOUT_S", "SPEED_TRIAL_S"):
+    for name in ("LOSS_TRIAL_S", "SPEED_TRIAL_S"):
         monkeypatch.setattr(planning, name, 0.2)
     with ps.LocalCluster(2) as cluster, ps.Client(cluster.address) as client:
         cluster.wait_for_workers(client)
@@ -122,7 +148,7 @@ def test_the_workers_of_a_server_are_measured_but_no_running_job_is_disturbed(mo
         assert by_title.keys() == {"one process", "2 workers", "2 workers, async", *larger}
         text = str(replace(plan, best=by_title["2 workers"]))
         assert f"Use 2 workers:\n\n    paramserver train JOB.toml --server {cluster.address}" in text
-        assert client.status().state == "stopped"
+        assert client.status().cause == "time"
 
         with monkeypatch.context() as patch:
             patch.setattr(planning, "has_large_data", lambda *_: True)

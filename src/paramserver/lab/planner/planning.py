@@ -11,12 +11,13 @@ from typing import Any
 
 from paramserver.client.connection.client import FINAL_STATES
 from paramserver.lab.planner.recipes import RECIPES, as_toml, for_workers, with_changes
-from paramserver.lab.planner.set_ups import SetUp, choose, note, relative_steps, step_seconds, target_of
+from paramserver.lab.planner.set_ups import SetUp, choose, note, relative_steps, scored_curve, step_seconds, target_of
 from paramserver.lab.trials.runner import run_in_real_time
 from paramserver.lab.trials.table import as_cell, as_table
-from paramserver.lab.trials.trial import Target, Trial
+from paramserver.lab.trials.trial import Trial
 from paramserver.launch.local.cluster import check_counts
 from paramserver.models.loading.access import Access
+from paramserver.models.loading.model_names import load_model
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.system.cores import usable_cores
 from paramserver.training.client import Client
@@ -26,14 +27,10 @@ from paramserver.training.train_call import has_large_data
 from paramserver.wire.errors import Busy, NotFinite, NotReady, RequestError
 from paramserver.wire.job.schema import Job
 
-#: Seconds for the trial that sets the target loss.
-BASELINE_TRIAL_S = 3.0
-#: The time limit for a trial to reach the target loss.
-TARGET_TRIAL_TIMEOUT_S = 6.0
+#: Seconds of the trials whose losses are compared.
+LOSS_TRIAL_S = 3.0
 #: Seconds of the trials that only measure the speed.
 SPEED_TRIAL_S = 2.0
-#: A server ends a trial after this time, even if the process that started the trial has died.
-SERVER_TRIAL_TIMEOUT_S = 60.0
 #: If a process gets a core for less than this share of the time, other programs are disturbing the measurement.
 MIN_CPU_SHARE = 0.85
 
@@ -167,10 +164,9 @@ class _Trials:
         self._server = server
         self._progress = progress
         changes = for_workers(job, workers)
-        baseline = self.baseline = self._run(
-            _title(workers), with_changes(job, changes), workers, None, BASELINE_TRIAL_S
-        )
-        self._target = target_of(baseline.curve)
+        baseline = self.baseline = self._run(_title(workers), with_changes(job, changes), workers, LOSS_TRIAL_S)
+        self._curve = scored_curve(baseline.curve, baseline.score, target_of(baseline.curve).points)
+        self._target = target_of(self._curve)
         self.set_ups = [
             SetUp(
                 baseline.method,
@@ -188,6 +184,9 @@ class _Trials:
         changes = for_workers(self._job, workers)
         if recipe:
             changes = {**changes, **RECIPES[recipe](with_changes(self._job, changes))}
+            if _uses_learn(self._job):
+                # Such a model chooses its own steps, and its changes are already divided among the shards.
+                changes = {name: value for name, value in changes.items() if not name.endswith("learning_rate")}
         title = _title(workers)
         set_up = SetUp(f"{title}, {recipe}" if recipe else title, workers, recipe, changes)
         try:
@@ -203,22 +202,32 @@ class _Trials:
         steps = next((each.steps for each in self.set_ups if each.recipe == set_up.recipe), None)
         if steps == math.inf:
             return set_up
-        target, limit_s = (self._target, TARGET_TRIAL_TIMEOUT_S) if steps is None else (None, SPEED_TRIAL_S)
-        trial = self._run(set_up.title, with_changes(self._job, set_up.changes), set_up.workers, target, limit_s)
+        limit_s = LOSS_TRIAL_S if steps is None else SPEED_TRIAL_S
+        trial = self._run(set_up.title, with_changes(self._job, set_up.changes), set_up.workers, limit_s)
         if steps is None:
-            steps = self.baseline.total_steps * relative_steps(self._target, self.baseline.curve, trial.curve)
+            if not math.isfinite(trial.score):
+                return set_up
+            curve = scored_curve(trial.curve, trial.score, self._target.points)
+            steps = self.baseline.total_steps * relative_steps(self._target, self._curve, curve)
         start_s = next((each.start_s for each in self.set_ups if each.workers == set_up.workers), trial.start_s)
         return set_up._replace(steps=steps, step_s=step_seconds(trial.curve), start_s=start_s)
 
-    def _run(self, title: str, job: Job, workers: int, target: Target | None, limit_s: float) -> Trial:
+    def _run(self, title: str, job: Job, workers: int, limit_s: float) -> Trial:
         self._progress(title)
         job = with_changes(job, {"data.test": "", "server.durability": "none"})
         if self._server is None or not workers:
-            return run_in_real_time(title, job, target, limit_s, workers=workers)
+            return run_in_real_time(title, job, limit_s, workers=workers)
         # Check again that the server is free: another job may have started since the last trial.
         _count_available_workers(self._server)
-        job = with_changes(job, {"stop.max_seconds": SERVER_TRIAL_TIMEOUT_S})
-        return run_in_real_time(title, job, target, limit_s, server=self._server)
+        return run_in_real_time(title, job, limit_s, server=self._server)
+
+
+def _uses_learn(job: Job) -> bool:
+    """Return whether the model takes the local steps itself, with its method `learn`."""
+    if not job.train.uses_local_steps:
+        return False
+    model = load_model(job.task.use, job.task.options, Access.unrestricted(job.folder))
+    return hasattr(model, "learn")
 
 
 def _title(workers: int) -> str:

@@ -75,6 +75,15 @@ def step_seconds(curve: Curve) -> float:
     return (times[-1] - times[first]) / (len(curve) - first)
 
 
+def scored_curve(curve: Curve, final_loss: float, points: int) -> Curve:
+    """Return a curve shifted so that the mean of its last `points` losses is the loss of the result.
+
+    The losses of the steps show how fast a run learns, but outside `sync` they can be far too low.
+    """
+    shift = final_loss - Target.at_end(curve, points).score
+    return [(seconds, loss + shift) for seconds, loss in curve]
+
+
 def target_of(curve: Curve) -> Target:
     """Return the loss after four fifths of the steps as a target, averaged over a tenth of the steps.
 
@@ -86,9 +95,11 @@ def target_of(curve: Curve) -> Target:
 def relative_steps(target: Target, known: Curve, curve: Curve) -> float:
     """Return the ratio of the steps that `curve` and `known` need to reach the target. `known` has reached it.
 
-    If `curve` never reaches the target, its final mean loss is used as the target instead.
+    If `curve` ends above the target, its final mean loss is used as the target instead.
     """
-    if (steps := target.reached(curve)) is None:
+    end = Target.at_end(curve, target.points)
+    steps = target.reached(curve)
+    if steps is None or end.score > target.score:
         steps = len(curve)
-        target = Target.at_end(curve, target.points)
+        target = end
     return steps / (target.reached(known) or len(known))

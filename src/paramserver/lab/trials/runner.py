@@ -55,23 +55,31 @@ def job_of(arguments: Mapping[str, Any]) -> Job:
     return simulated_arguments(**job_arguments).in_this_process()
 
 
-def run_in_real_time(method: str, job: Job, target: Target | None, limit_s: float, **where: Any) -> Trial:
-    """Train for `limit_s` seconds, or until the training loss reaches the target. `where` is passed to `train`.
+def run_in_real_time(method: str, job: Job, limit_s: float, **where: Any) -> Trial:
+    """Train for `limit_s` seconds, and score the result on the training data. `where` is passed to `train`.
 
     Raises:
         ParamserverError: if the job fails.
     """
-    recorder = _LossRecorder(target, limit_s)
+    own_limit_s = job.stop.max_seconds or math.inf
+    # The job must end by itself, because a stopped job is not scored.
+    sections = job.model_dump()
+    sections["stop"]["max_seconds"] = min(limit_s, own_limit_s)
+    recorder = _LossRecorder()
     began = time.monotonic()
-    result = train(job, progress=recorder, **where)
+    result = train(Job.from_dict(sections).in_folder(job.folder), progress=recorder, **where)
     if result.cause == "interrupt":
         raise KeyboardInterrupt
+    is_cut_short = result.cause == "time" and limit_s < own_limit_s
+    if is_cut_short and result.steps < MIN_TRIAL_STEPS:
+        return run_in_real_time(method, job, (MIN_TRIAL_STEPS + 1) * limit_s, **where)
     if not recorder.curve:
         raise JobFailed(f"the trial with {method} ended before its first step: {result.reason}")
     likely = likely_steps(job, recorder.total_steps, sum(values.size for values in result.theta.values()))
     return recorder.trial(method, job.train.seed, job.optimizer.learning_rate, result.reason)._replace(
+        score=result.loss,
         start_s=time.monotonic() - began - recorder.seconds,
-        total_steps=result.steps if result.status == "done" else max(result.steps, likely),
+        total_steps=result.steps if result.status == "done" and not is_cut_short else max(result.steps, likely),
         running=recorder.running,
     )
 
@@ -154,18 +162,17 @@ class _ValidationRecorder(_Recorder):
 class _LossRecorder(_Recorder):
     """Records the training loss of each step. It is passed to `train` as `progress`."""
 
-    def __init__(self, target: Target | None, limit_s: float) -> None:
-        super().__init__("loss", target)
+    def __init__(self) -> None:
+        super().__init__("loss", None)
         self.total_steps = 0
         self.running = 1.0
-        self._limit_s = limit_s
         #: CPU time and wall-clock time after the first step.
         self._clocks: tuple[float, float] | None = None
 
-    def __call__(self, update: Update) -> bool:
-        """Record an update; return whether to end the training."""
+    def __call__(self, update: Update) -> None:
+        """Record an update."""
         if not update.points:
-            return False
+            return
         self.add(*((point.seconds, point.loss) for point in update.points))
         last = update.points[-1]
         status = update.status
@@ -179,4 +186,3 @@ class _LossRecorder(_Recorder):
         first_cpu_s, first = self._clocks
         if now > first:
             self.running = min(1.0, (cpu_s - first_cpu_s) / (now - first))
-        return len(self.curve) >= MIN_TRIAL_STEPS and (self.has_reached or self.seconds >= self._limit_s)
