@@ -6,45 +6,71 @@ Early stopping is in `validation`. This module imports no grpc, no threading, no
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
+from paramserver.snapshots.engine_state import EngineState, MeanLoss
 from paramserver.wire.errors import how_to_set
+from paramserver.wire.job.length import steps_per_epoch
 from paramserver.wire.job.schema import Job, StopSection
 from paramserver.wire.job.states import DIVERGED, Cause, Ending
 
 #: How many times in a row `stop.tolerance` must be met.
 PATIENCE = 3
 
+#: `stop.target_loss` is compared with the mean loss of an epoch, or of this many rows if an epoch is longer.
+TARGET_ROWS = 10_000
+#: A mean that does not cover an epoch has at least this many steps. So has that of a program, whose rows are unknown.
+MIN_TARGET_STEPS = 10
+#: A job's reason says so if the loss of its result exceeds the target by more than this share.
+TARGET_MARGIN = 0.05
+
 
 class StopRule:
     """Counts consecutive updates and steps that changed little, and decides when training is over."""
 
-    def __init__(self, stop: StopSection, flat_losses: int = 0, small_gradients: int = 0) -> None:
+    def __init__(self, stop: StopSection, state: EngineState | None = None) -> None:
         self._stop = stop
         #: Steps in a row whose loss changed by less than the tolerance.
-        self.flat_losses = flat_losses
+        self.flat_losses = state.flat_losses if state else 0
         #: Updates in a row whose gradient was below the tolerance.
-        self.small_gradients = small_gradients
+        self.small_gradients = state.small_gradients if state else 0
+        self.mean_loss = state.mean_loss if state else MeanLoss()
+
+    def record_loss(self, loss: float, weight: float, period: int) -> None:
+        """Add the loss of a step to the mean, which starts again after `period` steps.
+
+        A sliding mean would span two epochs, and so could be low only because it misses the hardest rows.
+        """
+        mean = MeanLoss() if self.mean_loss.is_complete else self.mean_loss
+        total = mean.weight + weight
+        steps = mean.steps + 1
+        self.mean_loss = MeanLoss(
+            loss=mean.loss + weight / total * (loss - mean.loss), weight=total, steps=steps, is_complete=steps >= period
+        )
 
     def after_step(self, job: Job, previous_loss: float, loss: float) -> Ending | None:
         """Return why the loss of a step ends the training; None if it does not."""
         if tolerance := self._stop.tolerance:
             change = abs(loss - previous_loss) / max(abs(previous_loss), abs(loss), math.ulp(0.0))
             self.flat_losses = self.flat_losses + 1 if change < tolerance else 0
-        return self._why_loss_ends(job, loss)
+        return self._why_loss_ends(job)
 
-    def why_over(self, job: Job, loss: float) -> Ending | None:
-        """Return why training ends regardless of the steps left; None if it continues. `loss` is the last step's."""
+    def why_over(self, job: Job) -> Ending | None:
+        """Return why training ends regardless of the steps left; None if it continues."""
         stop = self._stop
         if stop.tolerance and self.small_gradients >= PATIENCE:
             return Ending("converged", f"converged: gradient norm below {stop.tolerance:g} {PATIENCE} times")
-        return self._why_loss_ends(job, loss)
+        return self._why_loss_ends(job)
 
-    def _why_loss_ends(self, job: Job, loss: float) -> Ending | None:
+    def _why_loss_ends(self, job: Job) -> Ending | None:
         stop = self._stop
         is_recent = job.train.mode != "sync"
-        if stop.target_loss is not None and loss <= stop.target_loss:
-            subject = f"the loss of recent pushes, {loss:.6g}," if is_recent else f"loss {loss:.6g}"
-            return Ending("target", f"{subject} reached the target {stop.target_loss:g}")
+        mean = self.mean_loss
+        if stop.target_loss is not None and mean.is_complete and mean.loss <= stop.target_loss:
+            subject = (
+                "the loss of the last step" if mean.steps == 1 else f"the mean loss of the last {mean.steps} steps"
+            )
+            return Ending("target", f"{subject}, {mean.loss:.6g}, reached the target {stop.target_loss:g}")
         if stop.tolerance and self.flat_losses >= PATIENCE:
             subject = "the loss of recent pushes" if is_recent else "the loss"
             return Ending(
@@ -61,6 +87,27 @@ class StopRule:
         return Ending(
             "converged", f"converged: gradient norm {gradient_norm:.3g} below {stop.tolerance:g} {PATIENCE} times"
         )
+
+
+def target_period(job: Job, rows: Sequence[int]) -> int:
+    """Return the number of steps whose mean loss is compared with the target, given each shard's row count."""
+    if job.program is not None:
+        # A line search needs the loss of all rows in every step.
+        return 1 if job.optimizer.uses_line_search else MIN_TARGET_STEPS
+    per_epoch = steps_per_epoch(job, rows)
+    enough = max(MIN_TARGET_STEPS, per_epoch * TARGET_ROWS / sum(rows))
+    return math.ceil(min(per_epoch, enough))
+
+
+def with_missed_target(job: Job, ending: Ending, final_loss: float | None) -> str:
+    """Return the reason of an ending. If only the steps have reached the target, add the loss of the result."""
+    target = job.stop.target_loss
+    if ending.cause != "target" or target is None or final_loss is None:
+        return ending.reason
+    remark = f"; the result misses it, with a loss of {final_loss:.6g}"
+    if final_loss <= target + TARGET_MARGIN * abs(target) or remark in ending.reason:
+        return ending.reason
+    return ending.reason + remark
 
 
 def all_complete(job: Job, total_steps: int) -> Ending:

@@ -199,8 +199,8 @@ def test_the_recent_loss_leaves_out_a_rank_that_has_left_or_hangs(
             absent.server.close()
         while present.begin():
             present.push(loss=0.25)
-        assert present.server.reason.startswith("the loss of recent pushes, 0.25, reached the target 0.5")
-    assert w_of(address, name) == (2 if leaves else 22)
+        assert present.server.reason.startswith("the mean loss of the last 10 steps, 0.25, reached the target 0.5")
+    assert w_of(address, name) == (20 if leaves else 40)
     run_cli("status", name, "--server", address)
     assert "recent loss 0.25" in capsys.readouterr().out
     run_cli("jobs", "--server", address)

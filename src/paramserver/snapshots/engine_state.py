@@ -96,6 +96,19 @@ class Growth(BaseModel):
     overflow_version: int = 0
 
 
+class MeanLoss(BaseModel):
+    """The mean loss of the latest steps, which is compared with `stop.target_loss`."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
+
+    loss: float = 0.0
+    #: The sum of the steps' denominators.
+    weight: float = Field(default=0.0, ge=0)
+    steps: int = 0
+    #: Whether it has enough steps to be compared.
+    is_complete: bool = False
+
+
 class EngineState(BaseModel):
     """The engine's state at one version of θ; `Engine.state` writes it and `Engine.restored` reads it.
 
@@ -135,6 +148,7 @@ class EngineState(BaseModel):
     #: Consecutive steps with a flat loss, and updates with a small gradient, as `StopRule` counts them.
     flat_losses: int = 0
     small_gradients: int = 0
+    mean_loss: MeanLoss = MeanLoss()
     validation: ValidationState = ValidationState()
     #: Whether the validation data has a part for each shard.
     divides_validation: bool = False

@@ -318,7 +318,8 @@ def run_with_losses(losses: list[float], **stop: Any) -> tuple[ev.End | None, in
 
 def test_training_stops_at_the_target_loss() -> None:
     end, rounds = run_with_losses([3.0, 0.26, 0.25, 0.1], target_loss=0.25)
-    assert (end, rounds) == (ev.End("done", "loss 0.25 reached the target 0.25"), 3)
+    reason = "the loss of the last step, 0.25, reached the target 0.25; the result misses it, with a loss of 1"
+    assert (end, rounds) == (ev.End("done", reason), 3)
 
 
 def test_the_loss_is_weighted_by_samples() -> None:

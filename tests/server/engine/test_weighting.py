@@ -133,11 +133,11 @@ def test_an_absent_rank_does_not_turn_the_target_loss_off_and_is_named(length: d
     cluster.finish("1")
     for _ in range(40):
         cluster.finish("0")
-    for _ in range(2):
+    for _ in range(19):
         cluster.finish("0", loss=0.25)
     assert cluster.engine.cause == "target"
     (warning,) = warnings(cluster)
-    assert warning.startswith("rank 1 has missed at least 41 updates")
+    assert warning.startswith("rank 1 has missed at least 59 updates")
 
 
 def test_a_rank_that_takes_a_fifth_of_its_steps_alone_is_named_however_many_ranks_there_are() -> None:

@@ -103,7 +103,7 @@ EXAMPLES = {
     "decay_rate": Example(0.5, STEP),
     "final_learning_rate": Example(0.01, {"schedule": "cosine"}),
     "groups": Example([{"tensors": ["w"], "learning_rate": 0.01}]),
-    "target_loss": Example(1e9),
+    "target_loss": Example(1e9, {"steps": 30}),
     "tolerance": Example(1e9),
     "max_seconds": Example(1000.0),
     "early_stopping": Example(1, VALIDATED | {"steps": 60}),
