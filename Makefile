@@ -92,8 +92,9 @@ simulate: $(call with,test) ## simulate training under faults: SEEDS=10000 from 
 	@$(BIN)/python -m tests.simulation $(if $(SEED),--seed $(SEED),--seeds $(SEEDS) --first $(FIRST)) $(FOCUS:%=--focus %)
 
 sweep: SEEDS = 500
-sweep: $(call with,test pytorch) ## compare programs with random settings against torch.optim: SEEDS=500 from FIRST=0
-	@$(BIN)/python -m tests.sweep --seeds $(SEEDS) --first $(FIRST)
+sweep: $(call with,test pytorch) ## try random settings, and compare programs with torch.optim and jobs with scikit-learn: SEEDS=500 from FIRST=0
+	@$(BIN)/python -m tests.sweep.programs --seeds $(SEEDS) --first $(FIRST)
+	@$(BIN)/python -m tests.sweep.jobs --seeds $(SEEDS) --first $(FIRST)
 
 wheel: $(call with,wheel) ## build the source archive and its wheel in dist/, and train with the wheel in a new environment
 	rm -rf dist

@@ -1,1 +1,1 @@
-"""Runs programs with random settings on real servers, and compares their θ with that of `torch.optim`."""
+"""Draws settings at random, and judges the results with other libraries: `programs/` and `jobs/`."""

@@ -1,4 +1,4 @@
-"""`python -m tests.sweep`: run seeds, and print a verdict for each."""
+"""`python -m tests.sweep.programs`: run seeds, and print a verdict for each."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ from collections import Counter
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.sweep.programs import draw
-from tests.sweep.verdicts import judge, start_clusters
+from tests.sweep.programs.cases import draw
+from tests.sweep.programs.verdicts import judge, start_clusters
 
 
 def main() -> int:
     """Run the requested seeds. Return 1 if any has failed."""
-    parser = argparse.ArgumentParser(prog="python -m tests.sweep", description="Compare programs with torch.optim.")
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.sweep.programs", description="Compare programs with torch.optim."
+    )
     parser.add_argument("--seeds", type=int, default=500, help="the number of seeds")
     parser.add_argument("--first", type=int, default=0, help="begin with this one")
     arguments = parser.parse_args()

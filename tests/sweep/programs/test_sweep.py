@@ -12,7 +12,7 @@ import paramserver as ps
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
-from tests.sweep.verdicts import Servers, judge, start_clusters
+from tests.sweep.programs.verdicts import Servers, judge, start_clusters
 
 pytestmark = pytest.mark.ci
 

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from tests.sweep.programs import STEPS, Program, Push, Theta
+from tests.sweep.programs.cases import STEPS, Program, Push, Theta
 
 Parameters = dict[str, list[torch.Tensor]]
 

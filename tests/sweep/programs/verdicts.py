@@ -13,8 +13,8 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 import paramserver as ps
-from tests.sweep.programs import Program, Theta, draw, run
-from tests.sweep.reference import differs_from_torch, expected_refusals, expected_theta
+from tests.sweep.programs.cases import Program, Theta, draw, run
+from tests.sweep.programs.reference import differs_from_torch, expected_refusals, expected_theta
 
 
 class Verdict(NamedTuple):
