@@ -36,6 +36,7 @@ from paramserver.worker.exchange.gradient import Gradient
 from paramserver.worker.exchange.initial import NO_EARLIER_STATE, EarlierState
 from paramserver.worker.first_parameters import first_parameters
 from paramserver.worker.scoring import RowRequest, ScoringPass, Split
+from paramserver.worker.steps import stable_rate
 from paramserver.worker.steps.denominators import check_additive, last_denominator
 from paramserver.worker.steps.full_batch import mean_over_blocks
 from paramserver.worker.steps.local_steps import local_steps
@@ -66,7 +67,8 @@ def shard_gradient(
     if (online := computation.online_learning()) is not None:
         return Gradient(*online.learn(theta, shard, step))
     if job.train.uses_local_steps:
-        return Gradient(*local_steps(model, data, computation.gradient, theta, shard, step))
+        rate = computation.local_learning_rate(shard)
+        return Gradient(*local_steps(model, data, computation.gradient, theta, shard, step, rate))
     shard_data = data.shard(shard)
     if blocks := shard_data.full_batch_blocks:
         samples = shard_data.rows
@@ -117,6 +119,7 @@ class GradientComputation:
         #: None before `initial`.
         self._needs_all_rows: bool | None = None
         self._online: OnlineLearning | None = None
+        self._local_rates: dict[int, float] = {}
         #: The scoring passes that wait for embedding rows, by shard.
         self._scoring: dict[int, ScoringPass] = {}
 
@@ -176,12 +179,40 @@ class GradientComputation:
         """Return the job's initial parameters; see `first_parameters`."""
         if self.job.data.validation:
             self.read_held_out("validation")
+        return self._first_parameters(shard)
+
+    def _first_parameters(self, shard: int) -> dict[str, Array]:
         shard_data = self.data.shard(shard)
         blocks = shard_data.full_batch_blocks
         # Use evenly spaced rows instead of a batch that is too large, since the first block may be unlike the rest.
         batch = shard_data.batch_of(np.arange(0, shard_data.rows, len(blocks)), 0) if blocks else self.batch(shard, 0)
         theta, self._needs_all_rows = first_parameters(self.model, self.tables, self.data, batch)
         return theta
+
+    def max_learning_rate(self, shard: int) -> float:
+        """Return the learning rate of a job with `optimizer.limit_rate`; `shard` is as for `initial`.
+
+        Raises:
+            JobError: if the features are so large that no default rate is likely to work.
+        """
+        job = self.job
+        stable_rate.check_feature_sizes(self.data, shard)
+        # The other optimizers limit their own steps, and a difference is already the result of steps.
+        if job.optimizer.name != "sgd" or job.train.local_update == "difference":
+            return job.optimizer.learning_rate
+        return stable_rate.server_rate(self.model, self.data, self._first_parameters(shard), shard)
+
+    def local_learning_rate(self, shard: int) -> float:
+        """Return the learning rate of a shard's local steps. Every worker finds the same one."""
+        job = self.job
+        if job.train.local_learning_rate is not None:
+            return job.train.local_learning_rate
+        if not job.optimizer.limit_rate:
+            return job.optimizer.learning_rate
+        if shard not in self._local_rates:
+            theta = self._first_parameters(shard)
+            self._local_rates[shard] = stable_rate.local_rate(self.model, self.data, theta, shard)
+        return self._local_rates[shard]
 
     def earlier_state(self, theta: dict[str, Array]) -> EarlierState:
         """Return what the job takes over from the run in `task.start`, for the result of `initial`."""

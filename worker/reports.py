@@ -73,7 +73,10 @@ class Reporter:
         if earlier.note:
             await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(notes=[earlier.note])))
         job, tables = computation.job, computation.tables
-        await send_initial(self.servers, assignment, job, tables, arrays, is_divided, needs_all_rows, earlier)
+        rate = await self.runner.in_thread(computation.max_learning_rate, shard) if job.optimizer.limit_rate else 0.0
+        await send_initial(
+            self.servers, assignment, job, tables, arrays, is_divided, needs_all_rows, earlier, max_learning_rate=rate
+        )
         del arrays, earlier
         release_free_memory()
 

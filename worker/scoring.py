@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Literal, NamedTuple
 
 from paramserver.models.batches import Batch
+from paramserver.models.built_in import BUILT_IN
 from paramserver.models.embeddings import keys_of, zero_untrained_rows
 from paramserver.models.framework_model import PreparedBatch, blocks_of, reads_examples
 from paramserver.models.model import Model, call, evaluate, has_custom_scores, loss_of
@@ -21,6 +22,7 @@ from paramserver.wire.statistics.score_sums import INEXACT_AUC_WARNING, TOLERATE
 from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.data.job_data import JobData
+from paramserver.worker.label_sums import label_sums
 
 #: Maximum number of examples for which a PyTorch model pulls embedding rows at once.
 _EXAMPLES_PER_PULL = 1024
@@ -89,7 +91,7 @@ class ScoringPass:
         except NotFinite:
             loss = math.nan
         # The weights of training rows have a mean of 1 over all rows, so a batch's loss counts by its rows.
-        return loss, with_denominator(batch.n)
+        return loss, label_sums(self._model, self._data, batch) | with_denominator(batch.n)
 
     def _keys(self, theta: dict[str, Array], batch: Batch) -> dict[str, Keys]:
         if not reads_examples(self._model):
@@ -111,7 +113,9 @@ class ScoringPass:
     def _message(self) -> pb.Scores:
         if self._key == "training":
             sums = self._total.sums()
-            return pb.Scores(training=pb.ScoreSums(loss=sums.loss, denominator=sums.denominator))
+            if self._data.job.task.use not in BUILT_IN:
+                sums = pb.ScoreSums(loss=sums.loss, denominator=sums.denominator)
+            return pb.Scores(training=sums)
         if self._data.job.data.sites or self._data.divides_validation:
             sums = self._total.sums()
             return pb.Scores(test=sums) if self._key == "test" else pb.Scores(validation=sums)

@@ -185,6 +185,8 @@ class Initialised(NamedTuple):
     needs_all_rows: bool = False
     #: See `Initial.init_sha256`.
     init_sha256: str = ""
+    #: See `Initial.max_learning_rate`.
+    max_learning_rate: float = 0.0
 
 
 class Scored(NamedTuple):

@@ -113,6 +113,7 @@ class Partition:
             initial.divides_validation,
             initial.needs_all_rows,
             initial.init_sha256,
+            initial.max_learning_rate,
         )
 
     def hold(self, received: Received) -> None:

@@ -46,6 +46,7 @@ async def send_initial(
     needs_all_rows: bool = False,
     earlier: EarlierState = NO_EARLIER_STATE,
     init_sha256: str = "",
+    max_learning_rate: float = 0.0,
 ) -> None:
     """Send the initial θ. `arrays` has its tensors, and the keys and rows of tables that do not start empty."""
     rows = {
@@ -64,6 +65,7 @@ async def send_initial(
         divides_validation=divides_validation,
         needs_all_rows=needs_all_rows,
         init_sha256=init_sha256,
+        max_learning_rate=max_learning_rate,
     )
     first, *others = zip(servers, partition_layouts(layout, job), counts.tolist(), strict=True)
     first_header = partial(

@@ -237,6 +237,9 @@ class _RemoteComputation(GradientComputation):
     def needs_all_rows(self, shard: int) -> bool:
         return bool(self.call(shard, "the first θ", "needs_all_rows", shard))
 
+    def max_learning_rate(self, shard: int) -> float:
+        return float(self.call(shard, "the first θ", "max_learning_rate", shard))
+
     def keys(self, shard: int, step: int) -> dict[str, Keys]:
         return dict(self.call(shard, f"step {step} of shard {shard}", "keys", shard, step))
 

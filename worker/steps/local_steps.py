@@ -16,14 +16,14 @@ BatchGradient = Callable[[Params, Batch, int, int], tuple[float, Params]]
 
 
 def local_steps(
-    model: Model, data: JobData, gradient_of: BatchGradient, theta: Params, shard: int, step: int
+    model: Model, data: JobData, gradient_of: BatchGradient, theta: Params, shard: int, step: int, rate: float
 ) -> tuple[float, Params, int]:
     """Take up to `local_steps` = H steps of gradient descent on a local copy of θ, and return what to push.
 
     That is the mean loss, the arrays and the number of samples.
 
-    The steps use the batches that `StepSchedule` assigns, and `local_learning_rate`, or the optimizer's rate if
-    that is not set. `local_update` defines what is pushed:
+    The steps use the batches that `StepSchedule` assigns, and the learning rate `rate`.
+    `local_update` defines what is pushed:
 
         gradient      the mean gradient over the samples of all batches, each at the local θ of its step
         difference    θ before the steps minus the local θ after them, which the server's optimizer uses as a gradient
@@ -39,7 +39,6 @@ def local_steps(
     """
     train = data.job.train
     optimizer = data.job.optimizer
-    rate = optimizer.learning_rate if train.local_learning_rate is None else train.local_learning_rate
     if train.local_update == "difference" and hasattr(model, "local_steps"):
         raise ModelError(
             f"{type(model).__name__}.local_steps would never be called, because a job's local steps are plain gradient "

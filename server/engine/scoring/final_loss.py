@@ -12,9 +12,11 @@ import math
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.assignments import available_shards
 from paramserver.server.engine.events import Assignment, Effect, Kind
+from paramserver.server.engine.health.constant_baseline import explain_no_gain
 from paramserver.server.engine.health.no_progress import waited_s
 from paramserver.server.engine.scoring.scoring_round import ScoringRound, spare_sites
 from paramserver.server.engine.view import TrainingView
+from paramserver.wire.statistics.score_sums import add_sums
 
 #: The job ends without its final loss if the missing shards have had no worker, or an overdue one, for this long.
 PATIENCE_S = 30.0
@@ -66,4 +68,7 @@ class FinalLoss:
         for part in parts:
             total += part.loss
         loss = total / denominator
-        return loss if math.isfinite(loss) else math.inf
+        if not math.isfinite(loss):
+            loss = math.inf
+        engine.warnings.add("no_gain", explain_no_gain(engine.job, loss, add_sums(parts)), effects)
+        return loss

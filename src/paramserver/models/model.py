@@ -50,6 +50,7 @@ class Model(Protocol):
     - `classifies(batch)` returns whether the labels are classes.
     - `curvature(params, batch)` returns the second derivative of the loss for each parameter, with the names, shapes
       and dtype of `params`. With `optimizer.curvature = true`, the optimizer `lbfgs` then takes fewer steps.
+    - `max_curvature(params, batch)` returns the largest eigenvalue of the Hessian, for `optimizer.limit_rate = true`.
     - `learn(params, places, batch, learning_rate)` takes the local steps of a model with embedding tables: it changes
       `params` in place, and returns the mean loss. Each table has the shape (distinct keys, dim) there, and `places`
       has the row of each key, int32, with the shape of the keys. Only for `train.local_update = "difference"`.

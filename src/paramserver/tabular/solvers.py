@@ -1,6 +1,6 @@
 """The default training settings of each built-in model: optimizer, epochs and local steps.
 
-`recipes` defines the problem that is solved.
+`recipes` defines the problem that is solved, and `step_sizes` chooses batches and learning rates.
 `training.settings.defaults` adds what all models need, such as shards and batches.
 """
 
@@ -19,8 +19,9 @@ from paramserver.tabular.warm_start import open_start_at
 from paramserver.wire.errors import JobError, ParamserverError
 from paramserver.wire.job.file_names import is_url
 from paramserver.wire.job.keywords import Sections, keyword_of
-from paramserver.wire.job.optimizer_section import without_other_schedules
-from paramserver.wire.job.schema import KEYS, LENGTH_KEYS, Job, OnlineSection
+from paramserver.wire.job.length import DEFAULT_EPOCHS
+from paramserver.wire.job.optimizer_section import record_of, without_other_schedules
+from paramserver.wire.job.schema import DEFAULT_STEPS, KEYS, LENGTH_KEYS, DataSection, Job, OnlineSection
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.job.setting import LBFGS, ONLINE, Kind
 
@@ -29,6 +30,10 @@ MIN_LBFGS_ROUNDS = 10
 #: Logistic regression switches to its sparse variant for svmlight files that are larger than this in all.
 _MAX_SPARSE_BYTES = 1 << 31
 
+#: Rows per step, summed over all shards.
+BATCH_SIZE: int = DataSection.default_of("batch_size")
+#: With few rows, the default batch shrinks so that an epoch has this many steps.
+MIN_STEPS_PER_EPOCH = 8
 #: Without early stopping, a network takes about this many steps.
 NETWORK_STEPS = 3000
 #: The minimum and the maximum number of default epochs without early stopping.
@@ -41,7 +46,9 @@ FEW_ROWS_RATE = 0.001
 WIDE_LAYER_SIZE = 256
 #: The approximate minimum number of steps for a linear model that trains on mini-batches.
 LINEAR_STEPS = 500
-#: Maximum number of epochs for a network with early stopping.
+#: With local steps, the default length has at least this many updates on the server.
+MIN_EXCHANGES = 100
+#: Maximum number of default epochs for a network with early stopping, and with local steps.
 MAX_EPOCHS = 1000
 
 #: The built-in models with embedding tables.
@@ -54,14 +61,6 @@ _FACTORIZATION_ONLINE = OnlineSection(epochs=20)
 #: The learning rate of a matrix factorization for one shard. With n shards, their changes are averaged, so the rate can
 #: be √n times as large.
 _FACTORIZATION_RATE = 0.07
-#: With `ftrl`, a model for click data takes about this many steps. Fewer steps learn less; more take longer.
-_FTRL_STEPS = 128
-#: The smallest and the largest default batch of such a step.
-_FTRL_BATCH_RANGE = (64, 16_384)
-#: The batch of such a step if nothing is known about the size of the data.
-_FTRL_BATCH = 1024
-#: A typical size of a row in a file, for data whose rows were not counted.
-_ROW_BYTES = 100
 #: Examples per shard between two exchanges in local SGD. A larger number is faster, but each shard then learns
 #: longer without the updates of the others.
 _LOCAL_EXAMPLES = 25_000
@@ -85,12 +84,12 @@ def choose_problem(
         use = sections["task"]["use"] = "sparse_logistic_regression"
     if sections.get("privacy") is not None and use in _SPARSE_MODELS:
         raise JobError(f"{use} cannot be combined with privacy, which must hide the rows that a batch looks up")
-    earlier = earlier or _read_warm_start_job(_earlier_model(sections), base)
+    earlier = earlier or _read_warm_start_job(earlier_model(sections), base)
     apply_recipe(sections, use, profile.is_sparse, earlier)
     return use, earlier
 
 
-def choose_method(sections: Sections, use: str, profile: DataProfile, earlier: Job | None) -> str:
+def choose_method(sections: Sections, use: str, earlier: Job | None) -> str:
     """Choose L-BFGS if it suits. Return the setting that replaces the model's default method; empty if none does.
 
     Linear models run L-BFGS by default, and sparse models learn example by example.
@@ -110,8 +109,6 @@ def choose_method(sections: Sections, use: str, profile: DataProfile, earlier: J
         _refuse_scaled_pushes(sections.get("train", {}), use)
     if use in CLICK_MODELS and cause and sections.get("train", {}).get("local_update") != "difference":
         _refuse_drift(sections["task"].get("options", {}), use, cause, earlier)
-    if use in CLICK_MODELS and optimizer.get("name") == "ftrl":
-        _choose_ftrl_steps(sections, profile)
     return cause
 
 
@@ -123,8 +120,10 @@ def choose_steps(sections: Sections, use: str, rows: int, is_replaced: bool) -> 
     `is_replaced` says whether `choose_method` has returned a setting.
     """
     takes_steps = sections["optimizer"].get("name") != "lbfgs"
-    if takes_steps and _earlier_model(sections) and not _has_early_stopping(sections):
+    if takes_steps and earlier_model(sections) and not _has_early_stopping(sections):
         # More epochs would fit the new rows alone, and undo what the earlier model has learnt.
+        _default_to_one_epoch(sections)
+    if memorises_ids(sections, use) and not _has_early_stopping(sections):
         _default_to_one_epoch(sections)
     if use in DENSE_MODELS and takes_steps:
         _choose_epochs(sections, rows, has_layers=use == "mlp")
@@ -141,20 +140,45 @@ def choose_steps(sections: Sections, use: str, rows: int, is_replaced: bool) -> 
 
 
 def describe_method(sections: Sections, use: str, cause: str) -> str:
-    """Say which method trains a model instead of its default, and why; empty if it is the default after all."""
-    name = sections["optimizer"]["name"]
-    if use in LINEAR_MODELS:
-        note = f"{use} takes steps with {name} instead of running lbfgs, because of {cause}"
-        if cause in ("privacy", "start"):
-            # More epochs would spend the privacy budget, or undo what the earlier model has learnt.
-            return note
-        return f"{note}. It may stop short of the minimum; if the loss is still falling, train for more epochs"
-    if sections["train"].get("local_update") == "difference":
+    """Say which method trains a model instead of its default, for how long, and why; empty if it is the default."""
+    train = sections.get("train", {})
+    if use not in LINEAR_MODELS and train.get("local_update") == "difference":
         return ""
-    return (
-        f"{use} takes steps on batches with {name} instead of learning example by example, because of {cause}. This "
-        "is often less accurate"
+    name = sections["optimizer"]["name"]
+    default = "running lbfgs" if use in LINEAR_MODELS else "learning example by example"
+    steps = "steps" if use in LINEAR_MODELS else "steps on batches"
+    return f"{use} takes {steps} with {name} instead of {default}, because of {cause}. It trains for {_describe_length(sections)}"
+
+
+def _describe_length(sections: Sections) -> str:
+    stop = sections.get("stop", {})
+    may_stop_early = stop.get("target_loss") is not None or any(
+        map(stop.get, ("tolerance", "max_seconds", "early_stopping"))
     )
+    limit = "up to " if may_stop_early else ""
+    for unit in ("step", "epoch"):
+        count = sections.get("train", {}).get(f"{unit}s")
+        if isinstance(count, int | float):
+            return f"{limit}{count:,.10g} {unit}{'' if count == 1 else 's'}"
+    return f"{limit}{DEFAULT_EPOCHS} epochs, or more on small data"
+
+
+def memorises_ids(sections: Sections, use: str) -> bool:
+    """Return whether a click model has an adaptive optimizer, which would memorise rare ids in a second epoch."""
+    name = sections["optimizer"].get("name", "sgd")
+    is_adaptive = name != "sgd" and record_of(name).rates is not None
+    return use in CLICK_MODELS and is_adaptive and sections.get("train", {}).get("local_update") != "difference"
+
+
+def has_few_rows(rows: int) -> bool:
+    """Return whether the rows were counted, and make fewer than `MIN_STEPS_PER_EPOCH` batches of the usual size."""
+    return 0 < rows < MIN_STEPS_PER_EPOCH * BATCH_SIZE
+
+
+def rows_per_step(data: Mapping[str, Any], rows: int) -> int:
+    """Return the number of rows in one batch of all shards together; 0 if it is unknown."""
+    shards = positive_or_zero(data["shards"]) if data["batch_of"] == "shard" else 1
+    return min(filter(None, (positive_or_zero(data["batch_size"]) * shards, rows)), default=0)
 
 
 def default_optimizer(sections: Sections, use: str) -> str:
@@ -178,7 +202,7 @@ def _why_not_lbfgs(sections: Sections) -> str:
     train = sections.get("train", {})
     if sections.get("privacy") is not None:
         return "privacy"
-    if _earlier_model(sections):
+    if earlier_model(sections):
         # L-BFGS reaches the same minimum from any starting point, so it would forget the earlier data.
         return "start"
     if prefers_mini_batches(train.get("epochs")):
@@ -224,7 +248,7 @@ def prefers_mini_batches(epochs: Any) -> bool:
     return isinstance(epochs, int | float) and epochs < MIN_LBFGS_ROUNDS
 
 
-def _earlier_model(sections: Sections) -> str:
+def earlier_model(sections: Sections) -> str:
     """Return the name of the model that training starts from. Arrays are only initial values, and change no default."""
     start = sections["task"].get("start")
     return start if isinstance(start, str) else ""
@@ -240,13 +264,16 @@ def _read_warm_start_job(start: str, base: Path) -> Job | None:
 def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
     """Choose enough epochs for a model that learns in small steps. Early stopping ends a network when it is trained."""
     train = sections.setdefault("train", {})
-    batch = positive_or_zero(sections["data"]["batch_size"])
-    if {*LENGTH_KEYS} & {*train} or sections["data"]["batch_of"] == "shard":
+    data = sections["data"]
+    batch = rows_per_step(data, 0)
+    if {*LENGTH_KEYS} & {*train} or (data["batch_of"] == "shard" and train.get("local_steps", 1) == 1):
         return
     # Extra epochs would spend privacy budget.
     allows_more = sections.get("privacy") is None
     steps_per_epoch = math.ceil(rows / batch) if rows and batch else 1
     wanted_epochs = min(DEFAULT_EPOCH_RANGE[1], math.ceil(positive_or_zero(train.get("min_steps")) / steps_per_epoch))
+    if (local_steps := positive_or_zero(train.get("local_steps"))) > 1:
+        wanted_epochs = max(wanted_epochs, min(MAX_EPOCHS, math.ceil(MIN_EXCHANGES * local_steps / steps_per_epoch)))
     if has_layers and _has_early_stopping(sections):
         train["epochs"] = MAX_EPOCHS
     elif not rows and allows_more and _has_files_or_sites(sections["data"]):
@@ -254,7 +281,11 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
         train.setdefault("min_steps", NETWORK_STEPS if has_layers else LINEAR_STEPS)
     elif has_layers and rows and batch:
         min_epochs, max_epochs = DEFAULT_EPOCH_RANGE
-        train["epochs"] = max(min_epochs, min(max_epochs, max(NETWORK_STEPS * batch // rows, wanted_epochs)))
+        steps = NETWORK_STEPS
+        if has_few_rows(rows):
+            # Smaller batches must not give the network more steps in which to memorise these rows.
+            steps = max(DEFAULT_STEPS, max_epochs * math.ceil(rows / BATCH_SIZE))
+        train["epochs"] = max(min_epochs, min(max_epochs, steps * batch // rows), wanted_epochs)
         if rows <= FEW_ROWS and _is_wide(sections) and sections["optimizer"].get("name", "adam") == "adam":
             sections["optimizer"].setdefault("learning_rate", FEW_ROWS_RATE)
     elif not has_layers and rows and allows_more:
@@ -282,23 +313,14 @@ def _inherit_optimizer(sections: Sections, earlier: Job) -> str:
         return ""
     train["local_update"] = "gradient"
     train.setdefault("reduce", earlier.train.reduce)
-    inherited = earlier.optimizer.model_dump(exclude_defaults=True) | {"name": earlier.optimizer.name}
+    inherited = earlier.optimizer.model_dump(exclude_defaults=True) | earlier.optimizer.model_dump(
+        include={"name", "learning_rate"}
+    )
+    if "learning_rate" in optimizer:
+        inherited.pop("limit_rate", None)
     schedule = optimizer.get("schedule", earlier.optimizer.schedule)
     optimizer.update(without_other_schedules(inherited, schedule) | optimizer)
     return "start, which names a model that was trained on batches"
-
-
-def _choose_ftrl_steps(sections: Sections, profile: DataProfile) -> None:
-    """Choose one pass in large batches. FTRL has no prior, so further epochs would memorise rare ids."""
-    data = sections["data"]
-    _default_to_one_epoch(sections)
-    # With a sum, every example counts the same, whatever the size of its batch.
-    sections["train"].setdefault("reduce", "sum")
-    if data["batch_of"] == "step":
-        rows = profile.rows or profile.nbytes // _ROW_BYTES
-        smallest, largest = _FTRL_BATCH_RANGE
-        batch = min(largest, max(smallest, rows // _FTRL_STEPS)) if rows else _FTRL_BATCH
-        data.setdefault("batch_size", max(batch, positive_or_zero(data.get("shards"))))
 
 
 def _refuse_scaled_pushes(train: Mapping[str, Any], use: str) -> None:

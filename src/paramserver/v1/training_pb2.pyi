@@ -350,7 +350,7 @@ class LabelSummary(_message.Message):
     def __init__(self, rows: _Optional[int] = ..., mean: _Optional[float] = ..., variance: _Optional[float] = ..., class_rows: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class Initial(_message.Message):
-    __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count", "has_versions", "divides_validation", "needs_all_rows", "optimizer_state", "earlier_updates", "init_sha256")
+    __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count", "has_versions", "divides_validation", "needs_all_rows", "optimizer_state", "earlier_updates", "init_sha256", "max_learning_rate")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
@@ -365,6 +365,7 @@ class Initial(_message.Message):
     OPTIMIZER_STATE_FIELD_NUMBER: _ClassVar[int]
     EARLIER_UPDATES_FIELD_NUMBER: _ClassVar[int]
     INIT_SHA256_FIELD_NUMBER: _ClassVar[int]
+    MAX_LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     tensors: _containers.RepeatedCompositeFieldContainer[_common_pb2.Tensor]
@@ -379,7 +380,8 @@ class Initial(_message.Message):
     optimizer_state: _containers.RepeatedScalarFieldContainer[str]
     earlier_updates: int
     init_sha256: str
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[_common_pb2.Tensor, _Mapping]]] = ..., offset: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.Table, _Mapping]]] = ..., rows: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ..., has_versions: bool = ..., divides_validation: bool = ..., needs_all_rows: bool = ..., optimizer_state: _Optional[_Iterable[str]] = ..., earlier_updates: _Optional[int] = ..., init_sha256: _Optional[str] = ...) -> None: ...
+    max_learning_rate: float
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[_common_pb2.Tensor, _Mapping]]] = ..., offset: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.Table, _Mapping]]] = ..., rows: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ..., has_versions: bool = ..., divides_validation: bool = ..., needs_all_rows: bool = ..., optimizer_state: _Optional[_Iterable[str]] = ..., earlier_updates: _Optional[int] = ..., init_sha256: _Optional[str] = ..., max_learning_rate: _Optional[float] = ...) -> None: ...
 
 class Push(_message.Message):
     __slots__ = ("shard", "term", "step", "version", "samples", "loss", "denominator", "offset", "pull", "shared", "slot", "rest", "computing_s", "rows", "number")

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
 from paramserver.models.model import Layer, Params
+from paramserver.tabular.models.curvature import LOG_LOSS_CURVATURE, SOFTMAX_CURVATURE, input_curvature
 from paramserver.tabular.models.losses import Loss, Penalty, binary_probabilities, cross_entropy, log_loss, softmax
 from paramserver.tabular.models.option_checks import describe_classes
 from paramserver.tabular.models.value_loss import LossOptions
@@ -30,6 +31,10 @@ class _LinearModel(Penalty, ABC):
     @abstractmethod
     def _curvature_of_score(self, params: Params) -> float:
         """Return the second derivative of an example's loss with respect to its score, while all weights are zero."""
+
+    @abstractmethod
+    def _max_curvature_of_score(self, batch: Batch) -> float:
+        """Return the highest value that this derivative is likely to reach during training."""
 
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss and its gradient."""
@@ -74,6 +79,12 @@ class _LinearModel(Penalty, ABC):
         w_curvature = np.empty_like(params["w"])
         w_curvature.T[:] = factor * squares + 2 * self._strength(batch)
         return {"w": w_curvature, "b": np.full_like(params["b"], factor * float(row_weights.sum()))}
+
+    def max_curvature(self, params: Params, batch: Batch) -> float:  # noqa: ARG002
+        """Estimate the largest eigenvalue of the Hessian during training."""
+        return self._max_curvature_of_score(batch) * input_curvature(batch.flat, batch.weights) + 2 * self._strength(
+            batch
+        )
 
 
 @np.errstate(invalid="ignore")
@@ -147,6 +158,9 @@ class LogisticRegression(_LinearModel):
         # All classes are equally likely.
         share = 1 / max(2, params["b"].size)
         return share * (1 - share)
+
+    def _max_curvature_of_score(self, batch: Batch) -> float:
+        return SOFTMAX_CURVATURE if batch.classes > 2 else LOG_LOSS_CURVATURE
 
     def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
         """Return True."""

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
 from paramserver.models.model import Params
+from paramserver.tabular.models.curvature import SQUARED_CURVATURE, input_curvature
 from paramserver.tabular.models.losses import Penalised, squared_loss
 from paramserver.tabular.models.online_adagrad import learn_pairs
 from paramserver.tabular.models.option_checks import check_count, check_not_negative, check_scale
@@ -95,6 +96,10 @@ class MatrixFactorization(Penalised):
         scaled = replace(batch, y=(batch.y - params["mean"]) / params["deviation"])
         loss = learn_pairs(params["factors"], places["factors"], scaled, learning_rate, self.l2)
         return loss * float(params["deviation"][0]) ** 2
+
+    def max_curvature(self, params: Params, batch: Batch) -> float:
+        """Estimate the largest eigenvalue of the Hessian during training."""
+        return SQUARED_CURVATURE * input_curvature(batch.x * float(params["deviation"][0]), batch.weights)
 
     def evidence(self, rows: NDArray[Any]) -> NDArray[Any]:
         """Return a weight for each row, proportional to the number of examples it has learnt from; ones if unknown."""

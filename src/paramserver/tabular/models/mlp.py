@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
 from paramserver.models.model import Layer, Params
+from paramserver.tabular.models.curvature import SOFTMAX_CURVATURE, input_curvature
 from paramserver.tabular.models.losses import cross_entropy, softmax
 from paramserver.tabular.models.option_checks import check_choice, check_count, describe_classes
 from paramserver.tabular.models.value_loss import LossOptions
@@ -85,6 +86,23 @@ class Mlp(LossOptions):
             grad[b] = np.add.reduce(delta, axis=0, out=grad.get(b))
             loss += self._penalise(batch, params[w], grad[w])
         return loss, grad
+
+    def max_curvature(self, params: Params, batch: Batch) -> float:
+        """Estimate the largest eigenvalue of the Hessian during training, as if the activations were linear."""
+        *inputs, output = self._forward(params, batch)
+        # The derivative of the output with respect to the outputs of a layer.
+        to_output = np.eye(output.shape[1])
+        total = 0.0
+        for layer in reversed(range(len(inputs))):
+            total += float(np.linalg.norm(to_output, 2)) ** 2 * input_curvature(inputs[layer], batch.weights)
+            if layer:
+                to_output = params[f"w{layer}"] @ to_output
+        if self.classifies(batch):
+            return SOFTMAX_CURVATURE * total + 2 * self._strength(batch)
+        if self.loss == "squared" and self.hidden and batch.label_scaling is None:
+            # The weights must grow to reach large labels, and the curvature grows with them.
+            total *= max(1.0, float(np.std(batch.y))) ** (2 - 2 / len(inputs))
+        return self._max_curvature_of_score(batch) * total + 2 * self._strength(batch)
 
     def loss_unit(self, batch: Batch) -> float:
         """Return the factor that converts the loss to the unit of the labels."""

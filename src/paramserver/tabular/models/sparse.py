@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
 from paramserver.models.model import Params
+from paramserver.tabular.models.curvature import LOG_LOSS_CURVATURE, SQUARED_CURVATURE, input_curvature
 from paramserver.tabular.models.losses import Penalised, binary_probabilities, log_loss, squared_loss
 from paramserver.tabular.models.online_newton import Memory, learn_scores
 from paramserver.tabular.models.option_checks import (
@@ -94,6 +95,14 @@ class ClickModel:
     def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
         """Learn example by example, and return the mean loss; see `online_newton`."""
         return learn_scores(params, places["w"], batch, learning_rate, self.classifies(batch), self.l2)
+
+    def max_curvature(self, params: Params, batch: Batch) -> float:  # noqa: ARG002
+        """Estimate the largest eigenvalue of the Hessian during training."""
+        # Factors must grow to reach large labels, and the curvature grows with them.
+        of_score = (
+            LOG_LOSS_CURVATURE if self.classifies(batch) else SQUARED_CURVATURE * max(1.0, float(np.std(batch.y)))
+        )
+        return of_score * input_curvature(batch.x, batch.weights)
 
     def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
         """Return True."""

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
 from paramserver.models.scores import Scores, poisson_deviance, regression
+from paramserver.tabular.models.curvature import SQUARED_CURVATURE
 from paramserver.tabular.models.losses import Loss, Penalty, squared_loss
 from paramserver.tabular.models.option_checks import check_choice
 from paramserver.wire.errors import ModelError, how_to_set
@@ -46,6 +47,10 @@ class LossOptions(Penalty):
             return mean
         _check_counts(batch.y)
         return float(np.log(mean)) if mean > 0 else 0.0
+
+    def _max_curvature_of_score(self, batch: Batch) -> float:
+        # The second derivative of the Poisson loss is the prediction, which approaches the label.
+        return float(batch.y.max()) if self.loss == "poisson" else SQUARED_CURVATURE
 
     def _values(self, scores: NDArray[Any], batch: Batch) -> NDArray[Any]:
         """Return the predicted values for the scores of a batch, in the unit of its labels."""

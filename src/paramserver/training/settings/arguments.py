@@ -88,6 +88,8 @@ class Arguments:
         if isinstance(model, Job):
             self._sections = model.model_dump(exclude_unset=True, exclude={"project"})
             self._forget_options(model.optimizer.name, settings.get("optimizer"))
+            if settings.get("learning_rate") is not None and model.optimizer.limit_rate:
+                self._section("optimizer")["limit_rate"] = False
             if schedule := settings.get("schedule"):
                 self._sections["optimizer"] = without_other_schedules(self._section("optimizer"), schedule)
         elif isinstance(model, str) or callable(model) or hasattr(model, "init"):
@@ -347,7 +349,7 @@ class Arguments:
         """Forget the learning rate and the options of the job's optimizer if the caller names another one."""
         name = optimizer.get("name", before) if isinstance(optimizer, Mapping) else optimizer or before
         if name != before:
-            optimizer_keys = {"name", "learning_rate", "final_learning_rate", *OptimizerSection.options()}
+            optimizer_keys = {"name", "learning_rate", "limit_rate", "final_learning_rate", *OptimizerSection.options()}
             remaining = {key: value for key, value in self._section("optimizer").items() if key not in optimizer_keys}
             self._sections["optimizer"] = remaining
 

@@ -1,7 +1,8 @@
 """The settings that the client fills in where the user has set none, so that models learn well without tuning.
 
 `fill_in` is the only place where this happens. It chooses shards, batches and the optimizer. For a built-in model, it
-asks `tabular.recipes` for the penalty and the scaling, and `tabular.solvers` for the method and the length.
+asks `tabular.recipes` for the penalty and the scaling, `tabular.solvers` for the method and the length, and
+`tabular.step_sizes` for the batch and the learning rate.
 
 These defaults apply to every way of starting a run: `train`, a job file, the command line, the estimators, and
 the modules for PyTorch and JAX. Servers and workers know only the defaults of the format, which never change.
@@ -23,10 +24,10 @@ from paramserver.models.built_in import BUILT_IN
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
-from paramserver.tabular import solvers
+from paramserver.tabular import solvers, step_sizes
 from paramserver.tabular.readers.data_profile import DataProfile, read_profile
 from paramserver.tabular.recipes import DENSE_MODELS
-from paramserver.tabular.solvers import positive_or_zero
+from paramserver.tabular.solvers import BATCH_SIZE, positive_or_zero
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.keywords import Sections
 from paramserver.wire.job.optimizer_section import OPTIMIZERS, OptimizerSection, fill_in_optimizer, record_of
@@ -37,8 +38,6 @@ log = logging.getLogger(__name__)
 
 _logs_method = ContextVar("logs_method", default=True)
 
-#: Rows per step, summed over all shards.
-BATCH_SIZE: int = DataSection.default_of("batch_size")
 #: A PyTorch module is hardly faster on a batch with fewer rows.
 _MIN_MODULE_ROWS = 32
 #: Minimum average number of rows per shard and step with sites, so that each shard of a small site still gets a row.
@@ -106,18 +105,23 @@ def fill_in(sections: Sections, model: Any, profile: DataProfile, access: Access
     has_own_rate = "learning_rate" in optimizer
     data.setdefault("batch_of", DataSection.default_of("batch_of"))
     use, earlier = solvers.choose_problem(sections, use, access.base, profile, earlier)
-    cause = solvers.choose_method(sections, use, profile, earlier)
+    cause = solvers.choose_method(sections, use, earlier)
+    # A warm start may have brought its rate.
+    chooses_rate = use in BUILT_IN and "learning_rate" not in optimizer
     if optimizer.get("name") == "lbfgs":
         # Every round uses all rows, and training ends at the minimum of the loss.
         data.setdefault("batch_size", 0)
         sections.setdefault("train", {}).setdefault("dtype", "float64")
     custom = _custom_model(model, sections["task"].get("options", {}), access) if use == "own" else None
     _choose_shards(data, profile.rows, _MIN_MODULE_ROWS if reads_examples(custom) else 1)
+    step_sizes.choose_batch(sections, use, profile, is_replaced=bool(cause))
     # Make the batch large enough to give every shard at least one row.
     step_batch_size = max(BATCH_SIZE, positive_or_zero(data["shards"]))
     data.setdefault("batch_size", step_batch_size if data["batch_of"] == "step" else BATCH_SIZE)
     solvers.choose_steps(sections, use, profile.rows, is_replaced=bool(cause))
     _choose_optimizer(sections, use, custom)
+    if chooses_rate:
+        step_sizes.adapt_rate(sections, use, profile.rows)
     _add_averages(optimizer, getattr(custom, "averaged", ()))
     if not has_own_rate:
         _choose_weighting(sections, has_own_length)
@@ -171,7 +175,10 @@ def _choose_optimizer(sections: Sections, use: str, custom: Any) -> None:
         # Check this here, because a `Job` cannot tell an option that is set to its default from an omitted one.
         for option in filter(optimizer.__contains__, OptimizerSection.options()):
             raise JobError(f"{option} = {optimizer[option]} has no meaning for your own optimizer: set it in the class")
-    fill_in_optimizer(optimizer, "own" if use not in BUILT_IN else "network" if use == "mlp" else "linear")
+    if solvers.memorises_ids(sections, use):
+        fill_in_optimizer(optimizer, "clicks")
+    else:
+        fill_in_optimizer(optimizer, "own" if use not in BUILT_IN else "network" if use == "mlp" else "linear")
 
 
 def _choose_weighting(sections: Sections, has_own_length: bool) -> None:

@@ -23,7 +23,7 @@ class Settings(TypedDict, total=False):
       class_weight, missing.
     - Section `train`: mode, backup_workers, staleness, max_delay, staleness_scaling, weighted, reduce, aggregate,
       refuse_norm, local_steps, local_update, local_learning_rate, epochs, steps, min_steps, seed, dtype.
-    - Section `optimizer`: learning_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
+    - Section `optimizer`: learning_rate, limit_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
       initial_accumulator, l1, l2, beta, curvature, clip_norm, schedule, warmup_steps, decay_steps, decay_rate,
       final_learning_rate, groups.
     - Section `stop`: target_loss, tolerance, max_seconds, early_stopping, watch.
@@ -73,6 +73,7 @@ class Settings(TypedDict, total=False):
     seed: int
     dtype: Literal["float32", "float64"]
     learning_rate: float
+    limit_rate: bool
     momentum: float
     nesterov: bool
     weight_decay: float

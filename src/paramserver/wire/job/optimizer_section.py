@@ -42,6 +42,8 @@ class Rates(NamedTuple):
     linear: float
     #: For `mlp`.
     network: float
+    #: For one epoch of a model for click data.
+    clicks: float
 
 
 class OptimizerRecord(NamedTuple):
@@ -65,19 +67,19 @@ class OptimizerRecord(NamedTuple):
 #: The built-in optimizers. The defaults of their options are those of PyTorch, except for Adagrad's epsilon.
 OPTIMIZERS = {
     "sgd": OptimizerRecord(
-        {"momentum": 0.0, "nesterov": False, "weight_decay": 0.0}, Rates(0.1, 0.1, 0.1), weighted_exponent=1.0
+        {"momentum": 0.0, "nesterov": False, "weight_decay": 0.0}, Rates(0.1, 0.1, 0.1, 0.1), weighted_exponent=1.0
     ),
     "adam": OptimizerRecord(
-        {"beta1": 0.9, "beta2": 0.999, "epsilon": 1e-8, "weight_decay": 0.0}, Rates(0.001, 0.01, 0.003)
+        {"beta1": 0.9, "beta2": 0.999, "epsilon": 1e-8, "weight_decay": 0.0}, Rates(0.001, 0.01, 0.003, 0.01)
     ),
     "adamw": OptimizerRecord(
         {"beta1": 0.9, "beta2": 0.999, "epsilon": 1e-8, "weight_decay": 0.01},
-        Rates(0.001, 0.01, 0.003),
+        Rates(0.001, 0.01, 0.003, 0.01),
         optax_options={"weight_decay": 1e-4},
     ),
     "adagrad": OptimizerRecord(
         {"epsilon": 1e-8, "initial_accumulator": 0.0, "weight_decay": 0.0},
-        Rates(0.01, 0.5, 0.03),
+        Rates(0.01, 0.5, 0.03, 0.07),
         # Without an initial accumulator, the first steps would be too large at the rate of a linear model.
         linear_options={"initial_accumulator": 1.0},
         optax_options={"initial_accumulator": 0.1, "epsilon": 1e-7},
@@ -85,10 +87,10 @@ OPTIMIZERS = {
     ),
     "rmsprop": OptimizerRecord(
         {"rho": 0.99, "epsilon": 1e-8, "momentum": 0.0, "weight_decay": 0.0},
-        Rates(0.001, 0.01, 0.003),
+        Rates(0.001, 0.01, 0.003, 0.002),
         optax_options={"rho": 0.9},
     ),
-    "ftrl": OptimizerRecord({"l1": 0.0, "l2": 0.0, "beta": 1.0}, Rates(0.1, 0.1, 0.1), has_fixed_rate=True),
+    "ftrl": OptimizerRecord({"l1": 0.0, "l2": 0.0, "beta": 1.0}, Rates(0.1, 0.1, 0.1, 0.1), has_fixed_rate=True),
     "lbfgs": OptimizerRecord({"curvature": False}, None),
 }
 #: A user's class has its options in its code.
@@ -108,12 +110,12 @@ def record_of(name: Any) -> OptimizerRecord:
     return OPTIMIZERS.get(str(name), _CUSTOM_OPTIMIZER)
 
 
-def fill_in_optimizer(keys: dict[str, Any], model: Literal["own", "linear", "network"] = "own") -> None:
+def fill_in_optimizer(keys: dict[str, Any], model: Literal["own", "linear", "network", "clicks"] = "own") -> None:
     """Fill in the learning rate and the options that the keys of a section `optimizer` lack."""
     record = record_of(keys.get("name", OptimizerSection.default_of("name")))
     if record.rates is not None:
         keys.setdefault("learning_rate", getattr(record.rates, model))
-    defaults = {**record.options, **record.linear_options} if model == "linear" else record.options
+    defaults = {**record.options, **record.linear_options} if model in ("linear", "clicks") else record.options
     for option, default in defaults.items():
         keys.setdefault(option, default)
 
@@ -166,6 +168,8 @@ class OptimizerSection(SettingsSection):
     name: Annotated[OptimizerName, *OR_CUSTOM] = setting("sgd", RESULT, JOB | PROGRAM | ALL_METHODS, EVERY_WORKER)
     #: η; with `ftrl`, its α.
     learning_rate: float = setting(0.1, RESULT, JOB | PROGRAM | PRIVATE | ONLINE, SERVER, can_set=True, gt=0)
+    #: Let the model's curvature limit the rates of `sgd` and of local steps. See docs/job-file.md#default-rates.
+    limit_rate: bool = setting(False, RESULT, JOB, WORKER)
     #: The share of the last velocity that is kept.
     momentum: float = _option(0.0, ge=0, lt=1)
     #: Look ahead along the velocity; needs `momentum`.

@@ -20,6 +20,8 @@ WorkerActivity = Literal["", "computes", "waits", "finished"]
 
 #: Begins every message about a divergence.
 DIVERGED = "the run diverged"
+#: Begins the warning about a model that has learnt nothing.
+NO_BETTER_THAN_CONSTANT = "the model is no better than a constant"
 
 
 class Ending(NamedTuple):

@@ -67,7 +67,7 @@ def add_sums(parts: Sequence[pb.ScoreSums]) -> pb.ScoreSums:
         total.auc_error = max(total.auc_error, part.auc_error)
         _add_histogram(total.positives, part.positives)
         _add_histogram(total.negatives, part.negatives)
-    for name in _TOTALS:
+    for name in (*_TOTALS, "y_log_y", "constant_loss"):
         if all(name in part.totals for part in parts):
             total.totals[name] = np.sum([part.totals[name] for part in parts])
     if all(part.class_weights for part in parts):
@@ -119,6 +119,20 @@ def auc_error(parts: Sequence[pb.ScoreSums]) -> float:
     total = add_sums(parts)
     positives, negatives = _aligned(total.positives, total.negatives)
     return float(np.nan_to_num((positives * negatives).sum() / (2 * positives.sum() * negatives.sum())))
+
+
+@np.errstate(all="ignore")
+def constant_loss(sums: pb.ScoreSums) -> float:
+    """Return the mean loss of a constant prediction from sums over the training labels; 0 or NaN if it is unknown."""
+    weight = np.float64(sums.weight)
+    if "constant_loss" in sums.totals:
+        return float(sums.totals["constant_loss"] / weight)
+    if not sums.label_means:
+        return _entropy(sums.class_weights)
+    if "y_log_y" in sums.totals:
+        # Half the Poisson deviance of the mean.
+        return float(sums.totals["y_log_y"] / weight - sums.label_means[0] * np.log(sums.label_means[0]))
+    return float(sums.label_m2[0] / weight)
 
 
 def _entropy(class_weights: Mapping[int, float]) -> float:

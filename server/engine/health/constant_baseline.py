@@ -1,0 +1,37 @@
+"""Compares the final loss of a built-in model with the loss of a constant prediction.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+import math
+
+from paramserver.server.engine.stopping import learning_rate_setting
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import NO_BETTER_THAN_CONSTANT
+from paramserver.wire.statistics.score_sums import constant_loss
+
+#: A model must lower the loss of a constant by this share. Useful models of rare clicks gain only a few percent.
+MIN_GAIN = 0.002
+#: A model that raises the loss by more than this share has overshot, so more steps would not help.
+CLEAR_RISE = 0.1
+
+
+def explain_no_gain(job: Job, loss: float, sums: pb.ScoreSums) -> str:
+    """Return a warning if a loss is no better than a constant's on the rows of `sums`; empty if it is better."""
+    constant = constant_loss(sums)
+    if not 0 < constant < math.inf or loss < (1 - MIN_GAIN) * constant:
+        return ""
+    advice = "check that the features can predict the label"
+    if job.optimizer.uses_line_search:
+        advice += ", and that the penalty is not too high"
+    elif loss > (1 + CLEAR_RISE) * constant:
+        advice = f"lower {learning_rate_setting(job)}, or train for longer if the loss was falling"
+    else:
+        advice += f". If they can, train for longer, or change {learning_rate_setting(job)}"
+    return (
+        f"{NO_BETTER_THAN_CONSTANT}: its loss on the training data is {loss:.4g}, and always predicting the same gives "
+        f"{constant:.4g}. {advice[0].upper()}{advice[1:]}"
+    )

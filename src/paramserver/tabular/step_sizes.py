@@ -1,0 +1,109 @@
+"""The default batch and learning rate of a built-in model that takes steps on batches.
+
+They depend on the rows and on other settings, but not on the length, so that a short run is the start of a longer one.
+The client cannot know the curvature of the loss. Where that matters, it asks the workers; see `worker.steps.stable_rate`.
+"""
+
+from __future__ import annotations
+
+import math
+
+from paramserver.tabular.readers.data_profile import DataProfile
+from paramserver.tabular.recipes import DENSE_MODELS
+from paramserver.tabular.solvers import (
+    BATCH_SIZE,
+    MIN_STEPS_PER_EPOCH,
+    earlier_model,
+    has_few_rows,
+    memorises_ids,
+    positive_or_zero,
+    rows_per_step,
+)
+from paramserver.wire.job.keywords import Sections
+from paramserver.wire.job.optimizer_section import record_of
+
+#: A batch that shrinks for few rows keeps at least this many for each shard.
+MIN_SHARD_BATCH = 4
+#: The log loss is much flatter than the squared error, so linear classifiers multiply their rate by this on few rows.
+#: Many rows give enough steps at the usual rate, which leaves less noise in the result.
+CLASSIFIER_RATE_FACTOR = 3
+
+_LINEAR_CLASSIFIERS = frozenset({"logistic_regression", "softmax_regression", "sparse_logistic_regression"})
+#: The single epoch of a model for click data has about this many steps. Fewer steps learn less; more take longer.
+_CLICK_STEPS = 128
+#: These optimizers learn clicks from summed gradients, so that an example counts the same in a batch of any size.
+_SUMMING_OPTIMIZERS = ("ftrl", "adagrad")
+#: Their largest default batch, and their batch if nothing is known about the size of the data.
+_MAX_SUMMED_BATCH = 16_384
+_SUMMED_BATCH = 1024
+#: A typical size of a row in a file, for data whose rows were not counted.
+_ROW_BYTES = 100
+
+
+def choose_batch(sections: Sections, use: str, profile: DataProfile, is_replaced: bool) -> None:
+    """Choose a batch if the usual one does not suit. Call this once the shards are chosen.
+
+    `is_replaced` says whether a setting has replaced the model's default method.
+    """
+    data = sections["data"]
+    if memorises_ids(sections, use):
+        batch = _choose_click_batch(sections, profile)
+    elif (use in DENSE_MODELS or is_replaced) and _has_few_steps(sections, profile.rows):
+        if sections.get("stop", {}).get("tolerance"):
+            # The noise of small batches would hide that the loss has converged.
+            return
+        batch = math.ceil(profile.rows / MIN_STEPS_PER_EPOCH)
+    else:
+        return
+    shards = max(1, positive_or_zero(data["shards"]))
+    batch = max(batch, min(MIN_SHARD_BATCH * shards, BATCH_SIZE), shards)
+    data.setdefault("batch_size", math.ceil(batch / shards) if data["batch_of"] == "shard" else batch)
+
+
+def adapt_rate(sections: Sections, use: str, rows: int) -> None:
+    """Adapt the optimizer's usual learning rate to the rows and the other settings."""
+    optimizer = sections["optimizer"]
+    train = sections.get("train", {})
+    name = optimizer["name"]
+    if record_of(name).rates is None or sections.get("privacy") is not None or "online" in sections:
+        return
+    rate = optimizer["learning_rate"]
+    # Adagrad's rate for dense models is high already.
+    is_high = name == "adagrad" and use in DENSE_MODELS
+    if use in _LINEAR_CLASSIFIERS and _has_few_steps(sections, rows) and not is_high:
+        rate *= CLASSIFIER_RATE_FACTOR
+    if name == "sgd" and train.get("reduce") == "sum":
+        rate /= _rows_per_update(sections, rows)
+    optimizer["learning_rate"] = float(f"{rate:.3g}")
+    is_unscaled = use in DENSE_MODELS and not sections["data"].get("standardize")
+    if name == "sgd" or positive_or_zero(train.get("local_steps")) > 1 or is_unscaled:
+        optimizer.setdefault("limit_rate", True)
+
+
+def _has_few_steps(sections: Sections, rows: int) -> bool:
+    """Return whether an epoch with the usual batch and rate would learn too little."""
+    # Private steps need large batches, and a warm start should not forget the earlier model for a few rows.
+    return has_few_rows(rows) and sections.get("privacy") is None and not earlier_model(sections)
+
+
+def _choose_click_batch(sections: Sections, profile: DataProfile) -> int:
+    """Choose whether the gradients of a click model's single epoch are summed, and return the rows of a step."""
+    optimizer = sections["optimizer"]
+    train = sections.setdefault("train", {})
+    # FTRL's rate always refers to a sum. A rate that the user gives to Adagrad refers to a mean, as in PyTorch.
+    suits_sum = optimizer["name"] == "ftrl" or "learning_rate" not in optimizer
+    is_summing = optimizer["name"] in _SUMMING_OPTIMIZERS
+    if is_summing and suits_sum and train.get("aggregate", "mean") == "mean":
+        train.setdefault("reduce", "sum")
+    is_summed = is_summing and train.get("reduce") == "sum"
+    if not (rows := profile.rows or profile.nbytes // _ROW_BYTES):
+        return _SUMMED_BATCH if is_summed else BATCH_SIZE
+    return min(rows // _CLICK_STEPS, _MAX_SUMMED_BATCH if is_summed else BATCH_SIZE)
+
+
+def _rows_per_update(sections: Sections, rows: int) -> float:
+    """Return the number of rows in a summed gradient; 1 if it is unknown."""
+    data, train = sections["data"], sections["train"]
+    step_rows = rows_per_step(data, rows) * positive_or_zero(train.get("local_steps", 1))
+    updates = 1 if train.get("mode", "sync") == "sync" else max(1, positive_or_zero(data["shards"]))
+    return max(1, step_rows / updates)

@@ -1,0 +1,92 @@
+"""The highest learning rates that a model's curvature allows, for jobs with `optimizer.limit_rate`.
+
+Gradient descent diverges at rates above 2 / L, where L is the largest eigenvalue of the Hessian. The limit here is
+1 / L, because L is measured on a sample of one shard, and only at the first θ.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from paramserver.models.batches import Batch
+from paramserver.models.model import Model, Params, call
+from paramserver.wire.errors import JobError, how_to_set
+from paramserver.worker.data.job_data import JobData
+
+#: The curvature is measured on about this many rows, in at most `MAX_BATCHES` batches of at most `MAX_BATCH_ROWS`.
+SAMPLE_ROWS = 1024
+MAX_BATCHES = 32
+MAX_BATCH_ROWS = 256
+#: The rate of local steps if the curvature allows it. The server's rate may be that of an adaptive optimizer.
+LOCAL_RATE = 0.1
+#: If a feature's root mean square is above this, no single rate suits both its weight and the intercept.
+MAX_FEATURE_SIZE = 30.0
+
+
+def server_rate(model: Model, data: JobData, theta: Params, shard: int) -> float:
+    """Return the optimizer's learning rate, or a lower one if `sgd` could diverge at that rate."""
+    job = data.job
+    optimizer = job.optimizer
+    train = job.train
+    shards = job.data.shards
+    rows = _rows_per_batch(data) * (shards if train.mode == "sync" else 1)
+    # A gradient counts 1 / (1 − momentum) times in all.
+    factor = 1 / (1 - optimizer.momentum)
+    if train.mode != "sync":
+        # All shards may push a gradient of the same θ.
+        factor *= shards
+    if train.reduce == "sum":
+        factor *= rows * train.local_steps
+    curvature = _max_curvature(model, data, theta, shard, rows) + optimizer.weight_decay
+    return max(_limited(optimizer.learning_rate, factor * curvature), optimizer.final_learning_rate)
+
+
+def local_rate(model: Model, data: JobData, theta: Params, shard: int) -> float:
+    """Return the learning rate of a shard's local steps."""
+    return _limited(LOCAL_RATE, _max_curvature(model, data, theta, shard, _rows_per_batch(data)))
+
+
+def _limited(rate: float, curvature: float) -> float:
+    if rate * curvature <= 1 or not math.isfinite(curvature):
+        return rate
+    # Two digits are easy to copy into a job, and hide the rounding errors of the machine.
+    return min(rate, float(f"{1 / curvature:.2g}"))
+
+
+def _rows_per_batch(data: JobData) -> float:
+    """Return the mean number of rows in a batch of one shard."""
+    section = data.job.data
+    step_rows = section.batch_size * (section.shards if section.batch_of == "shard" else 1)
+    return min(step_rows or data.stats.rows, data.stats.rows) / section.shards
+
+
+def _max_curvature(model: Model, data: JobData, theta: Params, shard: int, rows: float) -> float:
+    """Return the highest curvature among some batches of this size. Smaller batches have a higher curvature."""
+    return max(float(call(model, "max_curvature", theta, batch)) for batch in _sample(data, shard, math.ceil(rows)))
+
+
+def _sample(data: JobData, shard: int, batch_rows: int) -> list[Batch]:
+    """Return batches of random rows of a shard. They depend only on the job and the data."""
+    shard_data = data.shard(shard)
+    size = min(batch_rows, MAX_BATCH_ROWS, shard_data.rows)
+    count = min(MAX_BATCHES, min(SAMPLE_ROWS, shard_data.rows) // size)
+    rows = np.random.default_rng([data.job.train.seed, shard]).choice(shard_data.rows, (count, size), replace=False)
+    return [shard_data.batch_of(np.sort(each), 0) for each in rows]
+
+
+def check_feature_sizes(data: JobData, shard: int) -> None:
+    """Raise `JobError` if dense features are so large that no default rate is likely to work."""
+    job = data.job
+    if job.data.standardize:
+        return
+    batch = _sample(data, shard, MAX_BATCH_ROWS)[0]
+    if not isinstance(batch.x, np.ndarray):
+        return
+    size = math.sqrt(np.square(batch.flat, dtype=np.float64).mean(axis=0).max())
+    if size > MAX_FEATURE_SIZE:
+        raise JobError(
+            f"{job.optimizer.name} has no default learning rate for unscaled features, and one has values of about "
+            f"{size:,.0f}: set {how_to_set('data.standardize', True)}, or set learning_rate"
+        )
