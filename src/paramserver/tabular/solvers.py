@@ -147,7 +147,8 @@ def describe_method(sections: Sections, use: str, cause: str) -> str:
     name = sections["optimizer"]["name"]
     default = "running lbfgs" if use in LINEAR_MODELS else "learning example by example"
     steps = "steps" if use in LINEAR_MODELS else "steps on batches"
-    return f"{use} takes {steps} with {name} instead of {default}, because of {cause}. It trains for {_describe_length(sections)}"
+    length = _describe_length(sections)
+    return f"{use} takes {steps} with {name} instead of {default}, because of {cause}. It trains for {length}"
 
 
 def _describe_length(sections: Sections) -> str:

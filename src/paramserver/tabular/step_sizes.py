@@ -1,7 +1,7 @@
 """The default batch and learning rate of a built-in model that takes steps on batches.
 
 They depend on the rows and on other settings, but not on the length, so that a short run is the start of a longer one.
-The client cannot know the curvature of the loss. Where that matters, it asks the workers; see `worker.steps.stable_rate`.
+The client cannot know the curvature of the loss. Workers measure it; see `worker.steps.stable_rate`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from paramserver.tabular.readers.data_profile import DataProfile
-from paramserver.tabular.recipes import DENSE_MODELS
+from paramserver.tabular.recipes import CLICK_MODELS, DENSE_MODELS
 from paramserver.tabular.solvers import (
     BATCH_SIZE,
     MIN_STEPS_PER_EPOCH,
@@ -72,8 +72,8 @@ def adapt_rate(sections: Sections, use: str, rows: int) -> None:
     is_high = name == "adagrad" and use in DENSE_MODELS
     if use in _LINEAR_CLASSIFIERS and _has_few_steps(sections, rows) and not is_high:
         rate *= CLASSIFIER_RATE_FACTOR
-    if name == "sgd" and train.get("reduce") == "sum":
-        rate /= _rows_per_update(sections, rows)
+    if name == "sgd":
+        rate /= _sgd_amplification(sections, use, rows)
     optimizer["learning_rate"] = float(f"{rate:.3g}")
     is_unscaled = use in DENSE_MODELS and not sections["data"].get("standardize")
     if name == "sgd" or positive_or_zero(train.get("local_steps")) > 1 or is_unscaled:
@@ -93,7 +93,7 @@ def _choose_click_batch(sections: Sections, profile: DataProfile) -> int:
     # FTRL's rate always refers to a sum. A rate that the user gives to Adagrad refers to a mean, as in PyTorch.
     suits_sum = optimizer["name"] == "ftrl" or "learning_rate" not in optimizer
     is_summing = optimizer["name"] in _SUMMING_OPTIMIZERS
-    if is_summing and suits_sum and train.get("aggregate", "mean") == "mean":
+    if is_summing and suits_sum:
         train.setdefault("reduce", "sum")
     is_summed = is_summing and train.get("reduce") == "sum"
     if not (rows := profile.rows or profile.nbytes // _ROW_BYTES):
@@ -101,9 +101,21 @@ def _choose_click_batch(sections: Sections, profile: DataProfile) -> int:
     return min(rows // _CLICK_STEPS, _MAX_SUMMED_BATCH if is_summed else BATCH_SIZE)
 
 
-def _rows_per_update(sections: Sections, rows: int) -> float:
-    """Return the number of rows in a summed gradient; 1 if it is unknown."""
-    data, train = sections["data"], sections["train"]
-    step_rows = rows_per_step(data, rows) * positive_or_zero(train.get("local_steps", 1))
-    updates = 1 if train.get("mode", "sync") == "sync" else max(1, positive_or_zero(data["shards"]))
-    return max(1, step_rows / updates)
+def _sgd_amplification(sections: Sections, use: str, rows: int) -> float:
+    """Return by what factor other settings would make the steps of `sgd` too long."""
+    data = sections["data"]
+    train = sections.get("train", {})
+    updates_per_step = 1 if train.get("mode", "sync") == "sync" else max(1, positive_or_zero(data["shards"]))
+    factor = 1.0
+    if train.get("reduce") == "sum":
+        step_rows = rows_per_step(data, rows) * positive_or_zero(train.get("local_steps", 1))
+        factor = max(1, step_rows / updates_per_step)
+    if use in CLICK_MODELS and has_few_rows(rows):
+        # Such a model has many epochs and no prior, so longer steps would memorise rare ids.
+        momentum = sections["optimizer"]["momentum"]
+        if isinstance(momentum, float) and 0 < momentum < 1:
+            factor /= 1 - momentum
+        # A weighted job lowers its rate anyway.
+        if not train.get("weighted"):
+            factor *= updates_per_step
+    return factor

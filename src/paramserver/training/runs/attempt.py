@@ -363,14 +363,18 @@ class TrainingAttempt:
             self._directory.finish(theta, summary, result.timeline, result.deaths, self._tables, is_stored)
 
     def _note_changes(self, view: View) -> None:
-        """Record and log the settings that `set` has changed, because the user's own job does not show them."""
+        """Record and log the settings that have changed on the server, because the user's own job does not show them."""
         if not view.status.job_json:
             return
         values = {name: view.setting(key.section, name, key.default) for name, key in SETTABLE_KEYS.items()}
         changes = {name: value for name, value in values.items() if value != self._job.value_of(SETTABLE_KEYS[name])}
         if changes and changes != self._result.changes:
             listed = ", ".join(f"{name} = {value}" for name, value in changes.items())
-            log.warning("`paramserver set` has changed this job: it runs with %s", listed)
+            if self._job.optimizer.limit_rate and changes.keys() == {"learning_rate"}:
+                # The model's curvature may have lowered the rate.
+                log_method(f"the job runs with {listed} instead of the usual {self._job.optimizer.learning_rate:g}")
+            else:
+                log.warning("`paramserver set` has changed this job: it runs with %s", listed)
         self._update_result(changes=changes)
 
     def _follow(
