@@ -109,7 +109,14 @@ def _page() -> str:
     for name, section in (SECTIONS | {"privacy": PrivacySection}).items():
         header = "key", "type", "default", "allowed", "used by", "changes", "meaning"
         text = _replace(text, f"keys of {name}", _table(header, _rows(name, section)))
-    header = "name", "options, with their defaults", "learning rate", "… of linear and sparse models", "… of `mlp`"
+    header = (
+        "name",
+        "options, with their defaults",
+        "learning rate",
+        "… of linear models and `matrix_factorization`",
+        "… of `mlp`",
+        "… of click models",
+    )
     text = _replace(text, "optimizers", _table(header, _optimizer_rows()))
     return _replace(text, "keys that replace methods", _keys_that_replace_methods())
 
@@ -137,9 +144,9 @@ def _paragraph(text: str, indent: str = "") -> str:
 def _optimizer_rows() -> Iterator[tuple[str, ...]]:
     for name, record in OPTIMIZERS.items():
         options = ", ".join(f"`{option} = {json.dumps(value)}`" for option, value in record.options.items())
-        own, linear, network = map(str, record.rates) if record.rates else ("none",) * 3
-        linear += "".join(f", with `{option} = {value}`" for option, value in record.linear_options.items())
-        yield f'`"{name}"`', options, own, linear, network
+        own, linear, network, clicks = map(str, record.rates) if record.rates else ("none",) * 4
+        extra = "".join(f", with `{option} = {value}`" for option, value in record.linear_options.items())
+        yield f'`"{name}"`', options, own, linear + extra, network, clicks + extra
 
 
 def _keys_that_replace_methods() -> str:

@@ -197,10 +197,11 @@ class GradientComputation:
         """
         job = self.job
         stable_rate.check_feature_sizes(self.data, shard)
-        # The other optimizers limit their own steps, and a difference is already the result of steps.
-        if job.optimizer.name != "sgd" or job.train.local_update == "difference":
+        if not stable_rate.has_plain_steps(job):
             return job.optimizer.learning_rate
-        return stable_rate.server_rate(self.model, self.data, self._first_parameters(shard), shard)
+        theta = self._first_parameters(shard)
+        square_sums = self.earlier_state(theta).dense.get("square_sum", {}) if job.optimizer.name == "adagrad" else {}
+        return stable_rate.server_rate(self.model, self.data, theta, shard, square_sums)
 
     def local_learning_rate(self, shard: int) -> float:
         """Return the learning rate of a shard's local steps. Every worker finds the same one."""

@@ -7,12 +7,14 @@ Gradient descent diverges at rates above 2 / L, where L is the largest eigenvalu
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 
 import numpy as np
 
 from paramserver.models.batches import Batch
 from paramserver.models.model import Model, Params, call
 from paramserver.wire.errors import JobError, how_to_set
+from paramserver.wire.tensors.layout import Array
 from paramserver.worker.data.job_data import JobData
 
 #: The curvature is measured on about this many rows, in at most `MAX_BATCHES` batches of at most `MAX_BATCH_ROWS`.
@@ -25,8 +27,20 @@ LOCAL_RATE = 0.1
 MAX_FEATURE_SIZE = 30.0
 
 
-def server_rate(model: Model, data: JobData, theta: Params, shard: int) -> float:
-    """Return the optimizer's learning rate, or a lower one if `sgd` could diverge at that rate."""
+def has_plain_steps(job: Job) -> bool:
+    """Return whether the server's steps are proportional to the gradient, so that their rate needs a limit."""
+    optimizer = job.optimizer
+    # After a warm start, the gradients are too small to raise Adagrad's sums.
+    is_warm_adagrad = optimizer.name == "adagrad" and bool(optimizer.initial_accumulator and job.task.start)
+    # A difference is already the result of steps.
+    return (optimizer.name == "sgd" or is_warm_adagrad) and job.train.local_update != "difference"
+
+
+def server_rate(model: Model, data: JobData, theta: Params, shard: int, square_sums: Mapping[str, Array]) -> float:
+    """Return the learning rate of a job that `has_plain_steps`, lowered if it could diverge.
+
+    `square_sums` is the state that Adagrad continues from, by tensor; empty if it has none.
+    """
     job = data.job
     optimizer = job.optimizer
     train = job.train
@@ -39,6 +53,9 @@ def server_rate(model: Model, data: JobData, theta: Params, shard: int) -> float
         factor *= shards
     if train.reduce == "sum":
         factor *= rows * train.local_steps
+    if optimizer.name == "adagrad":
+        sums = [values.ravel() for values in square_sums.values()]
+        factor /= math.sqrt(max(optimizer.initial_accumulator, np.concatenate(sums).mean() if sums else 0))
     curvature = _max_curvature(model, data, theta, shard, rows) + optimizer.weight_decay
     return max(_limited(optimizer.learning_rate, factor * curvature), optimizer.final_learning_rate)
 

@@ -61,6 +61,8 @@ _FACTORIZATION_ONLINE = OnlineSection(epochs=20)
 #: The learning rate of a matrix factorization for one shard. With n shards, their changes are averaged, so the rate can
 #: be √n times as large.
 _FACTORIZATION_RATE = 0.07
+#: A rate for single examples is low if it is below this share of the default.
+LOW_RATE_SHARE = 0.25
 #: Examples per shard between two exchanges in local SGD. A larger number is faster, but each shard then learns
 #: longer without the updates of the others.
 _LOCAL_EXAMPLES = 25_000
@@ -135,6 +137,7 @@ def choose_steps(sections: Sections, use: str, rows: int, is_replaced: bool) -> 
         _choose_local_steps(sections, use)
     if train.get("local_update") == "difference":
         sections["online"] = _online_section(sections, use).model_dump()
+        _refuse_target_of_local_losses(sections, use)
         if use in CLICK_MODELS:
             _refuse_quantization(sections.get("wire", {}), use)
 
@@ -373,14 +376,34 @@ def _choose_local_steps(sections: Sections, use: str) -> None:
     if not batch or not isinstance(rate, int | float) or not rate > 0:
         # Invalid values are reported when the job is created.
         return
-    default_rate = 1.0 if use in CLICK_MODELS else _FACTORIZATION_RATE * math.sqrt(shards)
+    default_rate = online_rate(use, shards)
     train.setdefault("local_steps", max(1, _LOCAL_EXAMPLES * shards // max(batch, shards)))
     train.setdefault("local_update", "difference")
     if train.get("local_learning_rate") is None:
+        if use in CLICK_MODELS and rate < LOW_RATE_SHARE * default_rate:
+            raise JobError(
+                f"learning_rate={rate:g} is far below the default of 1 for {use}, which sizes its own steps and would "
+                'learn too little: leave it out, or name an optimizer, such as optimizer="adam". If you do want such '
+                f"short steps, set local_learning_rate={rate:g} instead"
+            )
         # The rate that the user has in mind is that of the examples. The server only averages the shards' changes.
         train["local_learning_rate"] = optimizer.pop("learning_rate", default_rate)
     optimizer.setdefault("name", "sgd")
     optimizer.setdefault("learning_rate", 1.0)
+
+
+def online_rate(use: str, shards: int) -> float:
+    """Return the default learning rate of a model that learns example by example."""
+    return 1.0 if use in CLICK_MODELS else _FACTORIZATION_RATE * math.sqrt(shards)
+
+
+def _refuse_target_of_local_losses(sections: Sections, use: str) -> None:
+    """Refuse `target_loss` if shards may differ: each shard's own copy of θ then has a far lower loss than θ."""
+    if sections.get("stop", {}).get("target_loss") is not None and sections["data"].get("contiguous_shards"):
+        raise JobError(
+            f"target_loss cannot be combined with contiguous_shards for {use}, because each shard reports the loss of "
+            "its own copy of the model: use validation and early_stopping instead"
+        )
 
 
 def _online_section(sections: Sections, use: str) -> OnlineSection:

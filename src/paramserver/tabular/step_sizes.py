@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from paramserver.tabular.readers.data_profile import DataProfile
-from paramserver.tabular.recipes import CLICK_MODELS, DENSE_MODELS
+from paramserver.tabular.recipes import CLICK_MODELS, DENSE_MODELS, LINEAR_MODELS
 from paramserver.tabular.solvers import (
     BATCH_SIZE,
     MIN_STEPS_PER_EPOCH,
@@ -68,15 +68,17 @@ def adapt_rate(sections: Sections, use: str, rows: int) -> None:
     if record_of(name).rates is None or sections.get("privacy") is not None or "online" in sections:
         return
     rate = optimizer["learning_rate"]
-    # Adagrad's rate for dense models is high already.
-    is_high = name == "adagrad" and use in DENSE_MODELS
+    # Adagrad's rate for linear models is high already.
+    is_high = name == "adagrad" and use in LINEAR_MODELS
     if use in _LINEAR_CLASSIFIERS and _has_few_steps(sections, rows) and not is_high:
         rate *= CLASSIFIER_RATE_FACTOR
     if name == "sgd":
         rate /= _sgd_amplification(sections, use, rows)
     optimizer["learning_rate"] = float(f"{rate:.3g}")
     is_unscaled = use in DENSE_MODELS and not sections["data"].get("standardize")
-    if name == "sgd" or positive_or_zero(train.get("local_steps")) > 1 or is_unscaled:
+    # Near a minimum, Adagrad's sums stay small, so it takes plain steps at its high rate.
+    has_plain_steps = name == "sgd" or (is_high and earlier_model(sections))
+    if has_plain_steps or positive_or_zero(train.get("local_steps")) > 1 or is_unscaled:
         optimizer.setdefault("limit_rate", True)
 
 

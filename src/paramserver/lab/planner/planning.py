@@ -184,8 +184,8 @@ class _Trials:
         changes = for_workers(self._job, workers)
         if recipe:
             changes = {**changes, **RECIPES[recipe](with_changes(self._job, changes))}
-            if _uses_learn(self._job):
-                # Such a model chooses its own steps, and its changes are already divided among the shards.
+            if _uses_learn(self._job) or self._job.optimizer.limit_rate:
+                # Such a job adapts its own steps to the mode and the shards.
                 changes = {name: value for name, value in changes.items() if not name.endswith("learning_rate")}
         title = _title(workers)
         set_up = SetUp(f"{title}, {recipe}" if recipe else title, workers, recipe, changes)

@@ -39,7 +39,8 @@ def run_in_virtual_time(method: str, arguments: Mapping[str, Any], target: Targe
         reason = result.reason
         if not recorder.curve:
             raise JobFailed(f"the training ended before its first update: {reason}")
-        trial = recorder.trial(method, job.train.seed, job.optimizer.learning_rate, reason)
+        rate = result.changes.get("learning_rate", job.optimizer.learning_rate)
+        trial = recorder.trial(method, job.train.seed, rate, reason)
     except JobFailed as error:
         # Most often, the loss is no longer finite.
         recorder.record(math.nan)
@@ -76,7 +77,8 @@ def run_in_real_time(method: str, job: Job, limit_s: float, **where: Any) -> Tri
     if not recorder.curve:
         raise JobFailed(f"the trial with {method} ended before its first step: {result.reason}")
     likely = likely_steps(job, recorder.total_steps, sum(values.size for values in result.theta.values()))
-    return recorder.trial(method, job.train.seed, job.optimizer.learning_rate, result.reason)._replace(
+    rate = result.changes.get("learning_rate", job.optimizer.learning_rate)
+    return recorder.trial(method, job.train.seed, rate, result.reason)._replace(
         score=result.loss,
         start_s=time.monotonic() - began - recorder.seconds,
         total_steps=result.steps if result.status == "done" and not is_cut_short else max(result.steps, likely),

@@ -5,10 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 
+import numpy as np
+
 from paramserver.client.connection.status import Status
 from paramserver.client.connection.updates import Point, Validation
+from paramserver.models.built_in import BUILT_IN
 from paramserver.server.engine.stopping import error_feedback_advice, learning_rate_setting
-from paramserver.tabular.recipes import CLICK_MODELS
+from paramserver.tabular.recipes import CLICK_MODELS, LINEAR_MODELS
+from paramserver.tabular.solvers import LOW_RATE_SHARE, online_rate
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import how_to_set
 from paramserver.wire.job.schema import Job
@@ -18,17 +22,29 @@ from paramserver.wire.job.states import DIVERGED
 FINAL_LOSS_COUNT = 10
 #: A held-out loss is clearly worse than that of a constant if it is higher by this share.
 CLEARLY_WORSE = 0.02
+#: A loss is still falling if this share of its whole fall came after the second quarter of the steps.
+LATE_FALL = 0.25
+#: That part of the fall must also exceed this many standard errors.
+MIN_STANDARD_ERRORS = 3
+#: A shorter curve has too few points to estimate its noise.
+MIN_CURVE_POINTS = 8
+#: In fewer steps on batches, a model hardly memorises rows.
+STEPS_TO_MEMORISE = 50
 
 
 def after_training(
     job: Job, status: Status, history: Sequence[Point], best: Validation | None, test_scores: Mapping[str, float]
 ) -> list[str]:
     """Return all warnings about a finished run."""
+    if status.job_json:
+        # The advice must name the learning rate that the job has run with.
+        job = Job.from_json(status.job_json)
     # The server itself warns of a large rise.
     has_diverged = any(text.startswith(DIVERGED) for text in status.warnings)
     warnings = [
         *status.warnings,
         "" if has_diverged else loss_has_risen(job, status.stats, history),
+        "" if status.warnings else still_falling(job, status, history),
         worse_than_constant(job, best, test_scores),
         rows_removed(job, status),
     ]
@@ -76,6 +92,39 @@ def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -
         f"the loss has risen from {first:.6g} to {last[-1].loss:.6g}: {error_feedback_advice(job)}lower "
         f"{learning_rate_setting(job)}{scaling}"
     )
+
+
+def still_falling(job: Job, status: Status, history: Sequence[Point]) -> str:
+    """Warn if a built-in model has run out of steps long before its loss levelled off."""
+    # A warm start is short on purpose, and L-BFGS has its own warning.
+    is_exempt = job.task.start or job.optimizer.uses_line_search or status.is_loss_recent
+    if is_exempt or status.cause != "steps" or not history or _may_memorise(job, history[-1].step):
+        return ""
+    losses = np.array([point.loss for point in history])
+    if len(losses) < MIN_CURVE_POINTS:
+        before, last, error = losses[(len(losses) - 1) // 2], status.loss, 0.0
+    else:
+        quarter = len(losses) // 4
+        before, last = losses[quarter : 2 * quarter].mean(), losses[-quarter:].mean()
+        error = math.hypot(*np.diff(losses[-2 * quarter :])) / math.sqrt(2) / quarter
+    if last >= losses[0] or before - last <= max(LATE_FALL * (losses[0] - last), MIN_STANDARD_ERRORS * error):
+        return ""
+    return (
+        f"the loss was still falling at the end of training, from {before:.3g} halfway to {last:.3g}: train for more "
+        f"{'steps' if job.train.steps else 'epochs'}, use smaller batches, or raise {learning_rate_setting(job)}"
+    )
+
+
+def _may_memorise(job: Job, steps: int) -> bool:
+    """Return whether the training loss may keep falling although the model no longer improves on new rows."""
+    use = job.task.use
+    if use in LINEAR_MODELS:
+        return False
+    if job.online is None:
+        return use not in BUILT_IN or steps >= STEPS_TO_MEMORISE
+    # Example by example, only a low rate keeps a matrix factorization from memorising.
+    rate = job.train.local_learning_rate or math.inf
+    return use in CLICK_MODELS or rate >= LOW_RATE_SHARE * online_rate(use, job.data.shards)
 
 
 def rows_removed(job: Job, status: Status) -> str:

@@ -77,7 +77,8 @@ class Result:
             this process. `plot` draws it.
         deaths: which workers were dead during training, and when. Each has a `worker`, a `start` and an `end` in
             seconds; `end` is infinite if the worker did not return.
-        changes: the settings that `paramserver set` has changed, with their last values. `job` has the original ones.
+        changes: the settings that `paramserver set` or `limit_rate` has changed, with their last values. `job` has the
+            original ones.
         best: the validation of the parameters in `theta`, which says what epoch they come from; None without validation
             data.
         platforms: the workers' system, versions and floating-point behaviour; one entry unless these differ.

@@ -363,7 +363,7 @@ class TrainingAttempt:
             self._directory.finish(theta, summary, result.timeline, result.deaths, self._tables, is_stored)
 
     def _note_changes(self, view: View) -> None:
-        """Record and log the settings that have changed on the server, because the user's own job does not show them."""
+        """Record and log the settings that have changed on the server. The user's own job does not show them."""
         if not view.status.job_json:
             return
         values = {name: view.setting(key.section, name, key.default) for name, key in SETTABLE_KEYS.items()}
