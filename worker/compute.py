@@ -200,7 +200,8 @@ class GradientComputation:
         if not stable_rate.has_plain_steps(job):
             return job.optimizer.learning_rate
         theta = self._first_parameters(shard)
-        square_sums = self.earlier_state(theta).dense.get("square_sum", {}) if job.optimizer.name == "adagrad" else {}
+        state = self.earlier_state(theta).dense if job.optimizer.name == "adagrad" else {}
+        square_sums = next(iter(state.values()), {})
         return stable_rate.server_rate(self.model, self.data, theta, shard, square_sums)
 
     def local_learning_rate(self, shard: int) -> float:

@@ -14,6 +14,7 @@ import numpy as np
 from paramserver.models.batches import Batch
 from paramserver.models.model import Model, Params, call
 from paramserver.wire.errors import JobError, how_to_set
+from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.data.job_data import JobData
 
