@@ -64,7 +64,8 @@ def test_a_custom_model_with_tables_finds_the_informative_columns(tmp_path: Path
     assert 5 <= (theta["w.rows"] == 0).sum() <= 13
     workers, losses = ps.plot(tmp_path / "run", file=tmp_path / "run.svg").axes
     assert workers.get_title(loc="left").startswith(f"run: {sum(found['gradient_counts'].values())} gradients")
-    assert losses.lines[0].get_ydata()[-1] == found["loss"]
+    last_step = json.loads((tmp_path / "run/history.jsonl").read_bytes().splitlines()[-1])
+    assert losses.lines[0].get_ydata()[-1] == last_step["loss"]
 
 
 @pytest.mark.long

@@ -178,7 +178,7 @@ def test_a_watcher_sees_every_point_once_and_the_final_state(cluster: Cluster) -
     assert not kills
     assert [point.step for point in points] == list(range(1, STEPS + 1))
     assert [point.version for point in points] == list(range(1, STEPS + 1))
-    assert points[-1].loss == update.status.loss
+    assert (update.status.loss, update.status.is_loss_recent) == (control.status().loss, False)
     snapshot = load_file(newest(cluster))
     assert theta_sha256(theta) == theta_sha256({name: snapshot[f"theta/{name}"] for name in theta})
 

@@ -40,10 +40,8 @@ def test_full_batch_sync_over_any_shards_is_gradient_descent_on_the_whole_data(c
             residual = x @ w + b - y
             w, b = w - 0.05 * 2 * x.T @ residual / ROWS, b - 0.05 * 2 * residual.mean()
         loss = float(np.mean((x @ w + b - y) ** 2))
-        last = control.train(job(data__shards=shards, data__batch_size=0, train__steps=101))
-        # One more step reports the loss at the θ after 100 steps.
+        last = control.train(job(data__shards=shards, data__batch_size=0, train__steps=100))
         assert last.loss == pytest.approx(loss, rel=1e-10)
-        control.train(job(data__shards=shards, data__batch_size=0, train__steps=100))
         theta = control.theta()
         np.testing.assert_allclose(theta["w"], w, rtol=1e-10)
         np.testing.assert_allclose(theta["b"], b, rtol=1e-10)

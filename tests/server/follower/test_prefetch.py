@@ -6,9 +6,15 @@ from typing import Any
 
 import pytest
 
+from paramserver.wire.job.schema import Job
 from tests.support.server.several_servers import Action, told, train
 from tests.support.workloads.table_job import make_job as with_tables
 from tests.support.workloads.wide_job import make_job
+
+
+def scoring_pulls(job: Job) -> int:
+    """Return the pulls for the final loss. Each of the two workers has prefetched only for its first shard."""
+    return job.data.shards - 2
 
 
 @pytest.mark.long
@@ -30,7 +36,7 @@ def test_a_worker_pulls_from_each_server_only_once_and_gets_the_bits_of_one_serv
     expected = train(monkeypatch, job, 1)
     kinds = told(monkeypatch)
     assert train(monkeypatch, job, count) == expected
-    assert kinds.count("pull") == 2 * (count - 1)
+    assert kinds.count("pull") == (2 + scoring_pulls(job)) * (count - 1)
 
 
 @pytest.mark.parametrize(
@@ -54,7 +60,7 @@ def test_workers_prefetch_with_tables_too(monkeypatch: pytest.MonkeyPatch) -> No
     expected = train(monkeypatch, job, 1)
     kinds = told(monkeypatch)
     assert train(monkeypatch, job, 2) == expected
-    assert kinds.count("pull") == 2
+    assert kinds.count("pull") == 2 + scoring_pulls(job)
 
 
 @pytest.mark.long

@@ -92,7 +92,7 @@ def check_step(ours: Any, loss: Any, ids: Any, labels: Any, **settings: Any) -> 
     data = [{"ids": a, "labels": b} for a, b in zip(ids, labels, strict=True)] if loss is None else (ids, labels)
     result = ps.train(ours, data, loss=loss, **STEP | settings)
     torch.testing.assert_close(dict(ours.named_parameters()), dict(theirs.named_parameters()))
-    assert result.loss == pytest.approx(expected.item(), rel=1e-5)
+    assert result.history[-1].loss == pytest.approx(expected.item(), rel=1e-5)
     assert not any("may differ" in note for note in result.data.notes)
 
 

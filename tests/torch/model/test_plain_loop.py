@@ -304,7 +304,7 @@ def test_a_module_starts_from_arrays_and_predicts_in_the_shape_of_its_targets(sh
     module = nn.Sequential(nn.Linear(1, 1), nn.Flatten(len(shape) - 1))
     start = {"0.weight": torch.zeros(1, 1), "0.bias": 0}
     result = ps.train(module, (x, y), loss=nn.MSELoss(), start=start, **FULL_BATCH | {"steps": 1})
-    assert result.loss == pytest.approx(float(y.square().mean()))
+    assert result.history[0].loss == pytest.approx(float(y.square().mean()))
     assert result.predict(x).shape == shape
 
 
