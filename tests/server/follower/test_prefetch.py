@@ -12,9 +12,9 @@ from tests.support.workloads.table_job import make_job as with_tables
 from tests.support.workloads.wide_job import make_job
 
 
-def scoring_pulls(job: Job) -> int:
+def scoring_pulls(job: dict[str, Any]) -> int:
     """Return the pulls for the final loss. Each of the two workers has prefetched only for its first shard."""
-    return job.data.shards - 2
+    return Job.from_dict(job).data.shards - 2
 
 
 @pytest.mark.long
