@@ -61,6 +61,9 @@ class RawWorker:
 
     def until(self, kind: str) -> pb.TrainResponse:
         """Return the next message of this kind, skipping others."""
+        if kind == "ended":
+            # The job ends only after a worker has asked for its last work, the final loss.
+            self.pull()
         for message in self.messages():
             if message.WhichOneof("kind") == kind:
                 return message

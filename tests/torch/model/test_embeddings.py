@@ -63,7 +63,8 @@ def test_rows_match_a_plain_loop_even_if_they_are_rarely_looked_up(optimizer: st
     ours, theirs, batches = module(), module(), []
 
     def loss(output: Any, rows: Any) -> Any:
-        batches.append(rows)
+        if torch.is_grad_enabled():
+            batches.append(rows)
         return ((output - torch.from_numpy(VALUES)[rows]) ** 2).mean()
 
     # SparseAdam adds epsilon before it corrects the bias. With a small one, this makes no difference.
