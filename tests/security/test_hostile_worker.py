@@ -358,7 +358,7 @@ def test_duplicate_chunks_count_once(control: Control, join: Callable[[str], Raw
             work, _ = worker.work()
         expect = expect - 0.5 * values
     assert worker.until("ended").ended.status == pb.JOB_STATE_DONE
-    assert control.status().rejected == {"duplicate": 1}
+    assert control.status().rejected == {"duplicate": 2}, "the repeated last chunk of each step"
     assert control.bits() == expect.tobytes()
 
 
