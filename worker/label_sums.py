@@ -35,7 +35,7 @@ def label_sums(model: Model, data: JobData, batch: Batch) -> Scores:
     # Relative to the first label, so that equal labels have a variance of exactly 0.
     mean = y[0] + np.average(y - y[0], weights=weights)
     sums.label_means.append(mean)
-    sums.label_m2.append(weights @ np.square(y - mean))
+    sums.label_m2.append(np.sum(weights * np.square(y - mean)))
     if getattr(model, "loss", "") == "poisson":
-        sums.totals["y_log_y"] = weights @ (y * np.log(np.where(y > 0, y, 1)))
+        sums.totals["y_log_y"] = float(np.sum(weights * y * np.log(np.where(y > 0, y, 1))))
     return Scores({}, sums)

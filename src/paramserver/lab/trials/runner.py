@@ -79,7 +79,7 @@ def run_in_real_time(method: str, job: Job, limit_s: float, **where: Any) -> Tri
     likely = likely_steps(job, recorder.total_steps, sum(values.size for values in result.theta.values()))
     rate = result.changes.get("learning_rate", job.optimizer.learning_rate)
     return recorder.trial(method, job.train.seed, rate, result.reason)._replace(
-        score=result.loss,
+        score=math.inf if result.loss is None else result.loss,
         start_s=time.monotonic() - began - recorder.seconds,
         total_steps=result.steps if result.status == "done" and not is_cut_short else max(result.steps, likely),
         running=recorder.running,
