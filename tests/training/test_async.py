@@ -138,7 +138,7 @@ def test_settings_that_do_not_fit_are_refused_by_name(settings: dict[str, Any], 
 def test_the_loss_is_that_of_the_returned_parameters(settings: dict[str, Any]) -> None:
     x, y = load_digits(return_X_y=True)
     shards = [(x[rows], y[rows]) for rows in (y < 4, (y >= 4) & (y < 8), y >= 8)]
-    result = ps.simulate("logistic_regression", shards, workers=[1, 1, 4], steps=30, **settings)
+    result = ps.simulate("logistic_regression", shards, workers=[1, 1, 4], batch_size=256, steps=30, **settings)
     assert result.loss == pytest.approx(log_loss(y, result.predict_proba(x)), rel=1e-4)
     assert result.loss != pytest.approx(result.history[-1].loss, rel=0.05)
     assert result.seconds == pytest.approx(settings.get("max_seconds", 120))

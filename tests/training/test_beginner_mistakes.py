@@ -77,7 +77,9 @@ def test_invalid_input_to_predict_is_named() -> None:
 def test_a_warning_about_large_values_does_not_depend_on_missing_values(gaps: int) -> None:
     table = PEOPLE.copy()
     table.loc[:: 400 // gaps if gaps else 500, "income"] = np.nan
-    result = ps.train("mlp", table, label="rich", missing="mean", standardize=False, steps=1, workers=0)
+    result = ps.train(
+        "mlp", table, label="rich", missing="mean", standardize=False, learning_rate=0.003, steps=1, workers=0
+    )
     assert result.data is not None
     assert "feature 'income' has large values" in " ".join(result.data.notes)
 

@@ -286,8 +286,8 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
     elif has_layers and rows and batch:
         min_epochs, max_epochs = DEFAULT_EPOCH_RANGE
         steps = NETWORK_STEPS
-        if has_few_rows(rows):
-            # Smaller batches must not give the network more steps in which to memorise these rows.
+        if has_few_rows(rows) and steps_per_epoch <= MIN_STEPS_PER_EPOCH:
+            # The smaller default batch must not give the network more steps in which to memorise these rows.
             steps = max(DEFAULT_STEPS, max_epochs * math.ceil(rows / BATCH_SIZE))
         train["epochs"] = max(min_epochs, min(max_epochs, steps * batch // rows), wanted_epochs)
         if rows <= FEW_ROWS and _is_wide(sections) and sections["optimizer"].get("name", "adam") == "adam":

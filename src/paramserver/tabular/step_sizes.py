@@ -48,7 +48,7 @@ def choose_batch(sections: Sections, use: str, profile: DataProfile, is_replaced
     data = sections["data"]
     if memorises_ids(sections, use):
         batch = _choose_click_batch(sections, profile)
-    elif (use in DENSE_MODELS or is_replaced) and _has_few_steps(sections, profile.rows):
+    elif (use in DENSE_MODELS or is_replaced) and _needs_small_batch(sections, profile.rows):
         if sections.get("stop", {}).get("tolerance"):
             # The noise of small batches would hide that the loss has converged.
             return
@@ -70,20 +70,20 @@ def adapt_rate(sections: Sections, use: str, rows: int) -> None:
     rate = optimizer["learning_rate"]
     # Adagrad's rate for linear models is high already.
     is_high = name == "adagrad" and use in LINEAR_MODELS
-    if use in _LINEAR_CLASSIFIERS and _has_few_steps(sections, rows) and not is_high:
+    if use in _LINEAR_CLASSIFIERS and has_few_rows(rows) and not is_high:
         rate *= CLASSIFIER_RATE_FACTOR
     if name == "sgd":
         rate /= _sgd_amplification(sections, use, rows)
     optimizer["learning_rate"] = float(f"{rate:.3g}")
     is_unscaled = use in DENSE_MODELS and not sections["data"].get("standardize")
-    # Near a minimum, Adagrad's sums stay small, so it takes plain steps at its high rate.
-    has_plain_steps = name == "sgd" or (is_high and earlier_model(sections))
+    # Near a minimum, Adagrad's sums stay small, so it takes plain steps at its high rate. The log loss is flat there.
+    has_plain_steps = name == "sgd" or (is_high and use == "linear_regression" and earlier_model(sections))
     if has_plain_steps or positive_or_zero(train.get("local_steps")) > 1 or is_unscaled:
         optimizer.setdefault("limit_rate", True)
 
 
-def _has_few_steps(sections: Sections, rows: int) -> bool:
-    """Return whether an epoch with the usual batch and rate would learn too little."""
+def _needs_small_batch(sections: Sections, rows: int) -> bool:
+    """Return whether an epoch with the usual batch would learn too little."""
     # Private steps need large batches, and a warm start should not forget the earlier model for a few rows.
     return has_few_rows(rows) and sections.get("privacy") is None and not earlier_model(sections)
 

@@ -213,7 +213,7 @@ def test_mini_batches_learn_from_files_that_are_sorted_by_label(monkeypatch):
 @pytest.mark.parametrize(("order", "difference"), [([], None), (["y"], "their labels"), (["c"], "column 'c'")])
 def test_methods_that_need_similar_shards_warn_of_sorted_files(settings, order, difference):
     write(make_rows().sort_values(order), files=4)
-    notes = train(epochs=1, **settings).data.notes
+    notes = [note for note in train(epochs=1, **settings).data.notes if "differ in" in note]
     assert [f"differ in {difference}." in note for note in notes] == ([True] if difference else [])
 
 

@@ -84,7 +84,7 @@ def test_a_regression_that_is_worse_than_a_constant_gets_both_errors() -> None:
         pytest.param("logistic_regression", (X, RARE), {"test": (X, RARE)}, id="one class for every row"),
         pytest.param("logistic_regression", (X, RARE), {"test": (X, 0 * RARE)}, id="test rows of one class"),
         pytest.param("logistic_regression", (X, RARE), {"test": (X, RARE), "class_weight": "balanced"}, id="weights"),
-        pytest.param("mlp", CURVED, {"epochs": 2}, id="a loss that is still falling"),
+        pytest.param("mlp", CURVED, {"epochs": 10}, id="a network whose loss is still falling"),
         pytest.param("mlp", WIDE, {}, id="no held-out rows"),
     ],
 )

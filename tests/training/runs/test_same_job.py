@@ -81,8 +81,8 @@ def test_a_longer_run_keeps_the_optimizer_that_was_chosen_for_its_first_length(t
     first = ps.train("logistic_regression", (X, Y), epochs=2, run=tmp_path)
     for epochs in (20, 30):
         longer = ps.train("logistic_regression", (X, Y), epochs=epochs, run=tmp_path)
-        assert (longer.job.optimizer, longer.steps) == (first.job.optimizer, epochs)
-        assert longer.history[:2] == first.history
+        assert (longer.job.optimizer, longer.steps) == (first.job.optimizer, epochs * first.steps // 2)
+        assert longer.history[: first.steps] == first.history
 
 
 @pytest.mark.long

@@ -45,5 +45,5 @@ def test_the_advice_on_an_empty_cell_works_in_python_and_in_a_job_file(tmp_path:
 def test_a_boolean_is_shown_in_both_spellings(caplog: pytest.LogCaptureFixture) -> None:
     # A process logs each note only once, so the column needs a unique name.
     table = {"told in python": X[:, 0] * 1e5, "y": Y}
-    ps.train("mlp", table, "y", standardize=False, steps=1, workers=0)
+    ps.train("mlp", table, "y", standardize=False, learning_rate=0.003, steps=1, workers=0)
     assert "set standardize=True (in a job file: data.standardize = true)" in caplog.text

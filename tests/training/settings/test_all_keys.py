@@ -84,6 +84,7 @@ EXAMPLES = {
     "dtype": Example("float64"),
     "optimizer": Example("adam"),
     "learning_rate": Example(0.03),
+    "limit_rate": Example(True, {"optimizer": "sgd", "learning_rate": 5.0}),
     "momentum": option("momentum", 0.5),
     "nesterov": option("nesterov", True, momentum=0.5),
     "weight_decay": option("weight_decay", 0.5),
@@ -257,7 +258,7 @@ def test_a_key_without_effect_keeps_the_hash(case: str) -> None:
 @pytest.mark.parametrize(
     ("case", "settings", "told"),
     [
-        ("lbfgs", {"batch_size": 64}, "with adagrad instead of running lbfgs, because of batch_size=64. It may stop"),
+        ("lbfgs", {"batch_size": 64}, "with adagrad instead of running lbfgs, because of batch_size=64. It trains for"),
         ("lbfgs", {"momentum": 0.5}, "with sgd instead of running lbfgs, because of momentum=0.5"),
         ("lbfgs", {"tolerance": 0.1}, "because of tolerance=0.1"),
         ("clicks", {"mode": "async"}, ""),

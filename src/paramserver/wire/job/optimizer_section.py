@@ -20,6 +20,7 @@ from paramserver.wire.job.setting import (
     EVERY_WORKER,
     JOB,
     LBFGS,
+    MODEL,
     ONLINE,
     PRIVATE,
     PROGRAM,
@@ -169,7 +170,7 @@ class OptimizerSection(SettingsSection):
     #: η; with `ftrl`, its α.
     learning_rate: float = setting(0.1, RESULT, JOB | PROGRAM | PRIVATE | ONLINE, SERVER, can_set=True, gt=0)
     #: Let the model's curvature limit the rates of `sgd` and of local steps. See docs/job-file.md#default-rates.
-    limit_rate: bool = setting(False, RESULT, JOB, WORKER)
+    limit_rate: bool = setting(False, RESULT, MODEL, WORKER)
     #: The share of the last velocity that is kept.
     momentum: float = _option(0.0, ge=0, lt=1)
     #: Look ahead along the velocity; needs `momentum`.
