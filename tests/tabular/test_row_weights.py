@@ -42,7 +42,7 @@ def test_validation_weights_decide_which_parameters_are_best() -> None:
     """The heavy validation rows agree with the training rows, and the many light ones contradict them."""
     x = np.random.default_rng(0).normal(size=(400, 1))
     y, weights = np.where(np.arange(400) < 100, 1, -1) * x[:, 0], np.where(np.arange(400) < 100, 100.0, 1.0)
-    settings: dict[str, Any] = {"epochs": 10, "learning_rate": 0.05, "workers": 0}
+    settings: dict[str, Any] = {"epochs": 10, "batch_size": 256, "learning_rate": 0.05, "workers": 0}
     best = [
         ps.train("linear_regression", (x, x[:, 0]), validation=validation, **settings).best
         for validation in ((x, y), (x, y, weights))

@@ -32,7 +32,7 @@ def test_lucky_batches_do_not_reach_a_target_that_no_model_reaches(mode: str) ->
 
 def test_the_reason_has_the_mean_over_all_rows() -> None:
     result = train(target_loss=1e9, learning_rate=1e-12)
-    subject, loss, _ = result.reason.split(", ")
+    subject, loss, *_ = result.reason.split(", ")
     assert subject == "the mean loss of the last 13 steps"
     assert float(loss) == pytest.approx(np.mean((result.predict(X) - Y) ** 2), rel=1e-4)
 
@@ -51,6 +51,7 @@ def test_the_reason_says_if_the_last_update_has_spoiled_the_result(tmp_path: Pat
     for steps in (1, 2, 3):
         result = train(target_loss=10, batch_size=0, learning_rate=2, steps=steps, run=tmp_path / "run")
         _, loss = result.reason.split("; the result misses it, with a loss of ")
+        loss = loss.removesuffix(", but the model is no better than a constant")
         assert float(loss) == pytest.approx(np.mean((result.predict(X) - Y) ** 2), rel=1e-4)
 
 

@@ -31,10 +31,13 @@ MAX_FEATURE_SIZE = 30.0
 def has_plain_steps(job: Job) -> bool:
     """Return whether the server's steps are proportional to the gradient, so that their rate needs a limit."""
     optimizer = job.optimizer
-    # After a warm start, the gradients are too small to raise Adagrad's sums.
-    is_warm_adagrad = optimizer.name == "adagrad" and bool(optimizer.initial_accumulator and job.task.start)
+    # Adagrad's first steps are plain ones too, and too long for the squared error. Its sums usually correct that soon,
+    # but not in the few steps of a warm start, or in the few exchanges of local steps.
+    is_adagrad = optimizer.name == "adagrad" and optimizer.initial_accumulator > 0
+    has_few_updates = bool(job.task.start) or job.train.uses_local_steps
+    is_plain_adagrad = is_adagrad and has_few_updates and job.task.use == "linear_regression"
     # A difference is already the result of steps.
-    return (optimizer.name == "sgd" or is_warm_adagrad) and job.train.local_update != "difference"
+    return (optimizer.name == "sgd" or is_plain_adagrad) and job.train.local_update != "difference"
 
 
 def server_rate(model: Model, data: JobData, theta: Params, shard: int, square_sums: Mapping[str, Array]) -> float:
@@ -57,6 +60,8 @@ def server_rate(model: Model, data: JobData, theta: Params, shard: int, square_s
     if optimizer.name == "adagrad":
         sums = [values.ravel() for values in square_sums.values()]
         factor /= math.sqrt(max(optimizer.initial_accumulator, np.concatenate(sums).mean() if sums else 0))
+        # The local steps flatten their mean gradient, so one update may go as far as all of them together.
+        factor /= train.local_steps
     curvature = _max_curvature(model, data, theta, shard, rows) + optimizer.weight_decay
     return max(_limited(optimizer.learning_rate, factor * curvature), optimizer.final_learning_rate)
 
