@@ -205,7 +205,7 @@ class GradientComputation:
         return stable_rate.server_rate(self.model, self.data, theta, shard, square_sums)
 
     def local_learning_rate(self, shard: int) -> float:
-        """Return the learning rate of a shard's local steps. Every worker finds the same one."""
+        """Return the learning rate of a shard's local steps. Every worker computes the same rate."""
         job = self.job
         if job.train.local_learning_rate is not None:
             return job.train.local_learning_rate

@@ -1,4 +1,4 @@
-"""The sums over training labels with which the server compares a built-in model with a constant."""
+"""Sums over the training labels, which let the server compare a built-in model with a constant."""
 
 from __future__ import annotations
 

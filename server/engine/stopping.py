@@ -19,9 +19,9 @@ PATIENCE = 3
 
 #: `stop.target_loss` is compared with the mean loss of an epoch, or of this many rows if an epoch is longer.
 TARGET_ROWS = 10_000
-#: A mean that does not cover an epoch has at least this many steps. So has that of a program, whose rows are unknown.
+#: A mean that does not cover an epoch has at least this many steps. Programs use it too: they have no epochs.
 MIN_TARGET_STEPS = 10
-#: A job's reason says so if the loss of its result exceeds the target by more than this share.
+#: A job's reason reports a missed target if the loss of its result exceeds it by more than this share.
 TARGET_MARGIN = 0.05
 
 
@@ -100,7 +100,7 @@ def target_period(job: Job, rows: Sequence[int]) -> int:
 
 
 def with_missed_target(job: Job, ending: Ending, final_loss: float | None) -> str:
-    """Return the reason of an ending. If only the steps have reached the target, add the loss of the result."""
+    """Return the reason of an ending. If the steps reached the target but the result misses it, say so."""
     target = job.stop.target_loss
     if ending.cause != "target" or target is None or final_loss is None:
         return ending.reason

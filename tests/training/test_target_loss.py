@@ -1,4 +1,4 @@
-"""`target_loss` judges enough steps, and the reason of a job is true of its result."""
+"""`target_loss` is checked against enough steps, and a job's reason describes its result correctly."""
 
 from __future__ import annotations
 

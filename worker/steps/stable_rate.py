@@ -50,7 +50,7 @@ def server_rate(model: Model, data: JobData, theta: Params, shard: int, square_s
     train = job.train
     shards = job.data.shards
     rows = _rows_per_batch(data) * (shards if train.mode == "sync" else 1)
-    # A gradient counts 1 / (1 − momentum) times in all.
+    # Momentum multiplies a gradient's total effect by 1 / (1 − momentum).
     factor = 1 / (1 - optimizer.momentum)
     if train.mode != "sync":
         # All shards may push a gradient of the same θ.

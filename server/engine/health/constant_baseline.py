@@ -13,7 +13,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import NO_BETTER_THAN_CONSTANT
 from paramserver.wire.statistics.score_sums import constant_loss
 
-#: A model must lower the loss of a constant by this share. Useful models of rare clicks gain only a few percent.
+#: A model must beat a constant's loss by this fraction. Useful models of rare clicks gain only a few percent.
 MIN_GAIN = 0.002
 #: A model that raises the loss by more than this share has overshot, so more steps would not help.
 CLEAR_RISE = 0.1

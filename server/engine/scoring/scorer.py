@@ -97,7 +97,7 @@ class Scorer:
         return True
 
     def abandon_final_loss(self, engine: TrainingView, reason: str, effects: list[Effect]) -> bool:
-        """Give up the final loss after the workers have failed. Return False if the job still needs more than that."""
+        """Give up on the final loss after workers have failed. Return False if training or validation is unfinished."""
         if not engine.is_finishing or self._needs_validation(engine):
             return False
         effects.append(ev.Warn(f"{NOT_SCORED}: {reason}"))

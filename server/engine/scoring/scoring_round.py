@@ -100,7 +100,7 @@ class ScoringRound:
 
 
 def spare_sites(engine: TrainingView) -> int:
-    """Return how many sites a scoring need not wait for. Without sites, another worker can score any part."""
+    """Return how many sites a scoring round may leave out. Without sites, another worker can score any part."""
     return engine.job.train.backup_workers if engine.policy.quorum and engine.job.data.sites else 0
 
 

@@ -93,8 +93,8 @@ class SignalGuard:
     def installed(self) -> Iterator[None]:
         """Put the guard in front of the program's handlers until the block ends.
 
-        If a handler calls `sys.exit`, the block gets a `KeyboardInterrupt`, and the exit follows when it has ended.
-        Within the block, a `SystemExit` would be taken for an error of the user's model.
+        If a handler calls `sys.exit`, the block gets a `KeyboardInterrupt`, and the program exits after the block.
+        Within the block, a `SystemExit` would be mistaken for an error in the user's model.
         """
         is_main = threading.current_thread() is threading.main_thread()
         current = {int(number): signal.getsignal(number) for number in _ALL_SIGNALS}

@@ -48,7 +48,7 @@ WIDE_LAYER_SIZE = 256
 LINEAR_STEPS = 500
 #: With local steps, the default length has at least this many updates on the server.
 MIN_EXCHANGES = 100
-#: Maximum number of default epochs for a network with early stopping, and with local steps.
+#: Maximum number of default epochs for a network with early stopping, or for a dense model with local steps.
 MAX_EPOCHS = 1000
 
 #: The built-in models with embedding tables.

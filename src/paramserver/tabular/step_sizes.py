@@ -22,7 +22,7 @@ from paramserver.tabular.solvers import (
 from paramserver.wire.job.keywords import Sections
 from paramserver.wire.job.optimizer_section import record_of
 
-#: A batch that shrinks for few rows keeps at least this many for each shard.
+#: A reduced batch keeps at least this many rows per shard.
 MIN_SHARD_BATCH = 4
 #: The log loss is much flatter than the squared error, so linear classifiers multiply their rate by this on few rows.
 #: Many rows give enough steps at the usual rate, which leaves less noise in the result.
@@ -33,15 +33,16 @@ _LINEAR_CLASSIFIERS = frozenset({"logistic_regression", "softmax_regression", "s
 _CLICK_STEPS = 128
 #: These optimizers learn clicks from summed gradients, so that an example counts the same in a batch of any size.
 _SUMMING_OPTIMIZERS = ("ftrl", "adagrad")
-#: Their largest default batch, and their batch if nothing is known about the size of the data.
+#: The largest default batch with summed gradients.
 _MAX_SUMMED_BATCH = 16_384
+#: The default batch with summed gradients if the size of the data is unknown.
 _SUMMED_BATCH = 1024
 #: A typical size of a row in a file, for data whose rows were not counted.
 _ROW_BYTES = 100
 
 
 def choose_batch(sections: Sections, use: str, profile: DataProfile, is_replaced: bool) -> None:
-    """Choose a batch if the usual one does not suit. Call this once the shards are chosen.
+    """Choose a batch size if the usual one is unsuitable. Call this once the shards are chosen.
 
     `is_replaced` says whether a setting has replaced the model's default method.
     """
@@ -104,7 +105,7 @@ def _choose_click_batch(sections: Sections, profile: DataProfile) -> int:
 
 
 def _sgd_amplification(sections: Sections, use: str, rows: int) -> float:
-    """Return by what factor other settings would make the steps of `sgd` too long."""
+    """Return the factor by which other settings would make the steps of `sgd` too long."""
     data = sections["data"]
     train = sections.get("train", {})
     updates_per_step = 1 if train.get("mode", "sync") == "sync" else max(1, positive_or_zero(data["shards"]))

@@ -93,7 +93,7 @@ def test_low_losses_of_pushes_do_not_make_up_for_a_poor_result(monkeypatch: pyte
 
     monkeypatch.setattr(planning, "run_in_real_time", run_in_real_time)
     steps = {each.recipe: each.steps for each in ps.plan(long_job(), workers=2).set_ups}
-    # The result of async has come half as far.
+    # The async trial has made half as much progress.
     assert steps["async"] == pytest.approx(200, rel=0.1)
 
 

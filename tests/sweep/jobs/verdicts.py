@@ -7,8 +7,8 @@
 - `overfit`: the model is worse than a constant on new rows, and has no warning.
 - `alarm`: a good model has a warning.
 - `number`: a reported number is not true of the returned θ.
-- `differs`: two ways to the same model disagree.
-- `resume`: a stopped or extended run has other bits.
+- `differs`: two ways of training the same model disagree.
+- `resume`: a stopped or extended run is not bit-identical to an uninterrupted one.
 """
 
 from __future__ import annotations

@@ -27,9 +27,9 @@ from paramserver.training.train_call import has_large_data
 from paramserver.wire.errors import Busy, NotFinite, NotReady, RequestError
 from paramserver.wire.job.schema import Job
 
-#: Seconds of the trials whose losses are compared.
+#: Duration of the trials whose losses are compared.
 LOSS_TRIAL_S = 3.0
-#: Seconds of the trials that only measure the speed.
+#: Duration of the trials that only measure the speed.
 SPEED_TRIAL_S = 2.0
 #: If a process gets a core for less than this share of the time, other programs are disturbing the measurement.
 MIN_CPU_SHARE = 0.85

@@ -24,8 +24,8 @@ class Trial(NamedTuple):
         seconds: time until the target was reached; infinity if it was not, or if the training failed. Without a target:
             the duration.
         updates, epochs, gradients, pushed_bytes: the totals when the trial ended; see `Moment`.
-        score: the last score; the worst possible (±infinity) if the training failed. In real time: the loss of the
-            result.
+        score: the last score; the worst possible (±infinity) if the training failed. For a real-time trial, it is
+            the loss of the result.
         best: the best score.
         reason: why the trial ended.
         curve: all scores, as pairs of the time and the score. These are validation scores in virtual time, and the

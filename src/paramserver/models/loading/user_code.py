@@ -76,7 +76,7 @@ def _loading() -> Iterator[list[str]]:
     """Mark a block that loads a file, which must not start anything. Yield the list of refused calls."""
     token = _refused_calls.set([])
     try:
-        # The guard keeps an exit in a signal handler from being taken for the end of the file.
+        # Without the guard, `sys.exit` in a signal handler would look as if the file itself had exited.
         with SignalGuard().installed():
             yield _refused_calls.get()
     finally:

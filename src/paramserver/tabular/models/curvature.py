@@ -20,7 +20,7 @@ def input_curvature(x: Any, weights: NDArray[Any] | None) -> float:
         x: a few hundred rows at most, dense or csr, shape (n, features).
         weights: the weight of each row, shape (n,); None: all are 1.
     """
-    # The products of the rows have the same eigenvalues, and their number does not grow with the features.
+    # The Gram matrix of the rows has the same nonzero eigenvalues, and its size does not grow with the features.
     products = _row_products(x) + 1
     if weights is not None:
         products *= np.sqrt(np.outer(weights, weights))

@@ -34,7 +34,7 @@ class _LinearModel(Penalty, ABC):
 
     @abstractmethod
     def _max_curvature_of_score(self, batch: Batch) -> float:
-        """Return the highest value that this derivative is likely to reach during training."""
+        """Return the highest second derivative of an example's loss that is likely during training."""
 
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss and its gradient."""

@@ -28,7 +28,7 @@ LATE_FALL = 0.25
 MIN_STANDARD_ERRORS = 3
 #: A shorter curve has too few points to estimate its noise.
 MIN_CURVE_POINTS = 8
-#: In fewer steps on batches, a model hardly memorises rows.
+#: A model needs about this many steps on batches before it starts to memorise rows.
 STEPS_TO_MEMORISE = 50
 
 
@@ -122,7 +122,7 @@ def _may_memorise(job: Job, steps: int) -> bool:
         return False
     if job.online is None:
         return use not in BUILT_IN or steps >= STEPS_TO_MEMORISE
-    # Example by example, only a low rate keeps a matrix factorization from memorising.
+    # A matrix factorization that learns example by example memorises rows unless its rate is low.
     rate = job.train.local_learning_rate or math.inf
     return use in CLICK_MODELS or rate >= LOW_RATE_SHARE * online_rate(use, job.data.shards)
 

@@ -106,7 +106,7 @@ def fill_in(sections: Sections, model: Any, profile: DataProfile, access: Access
     data.setdefault("batch_of", DataSection.default_of("batch_of"))
     use, earlier = solvers.choose_problem(sections, use, access.base, profile, earlier)
     cause = solvers.choose_method(sections, use, earlier)
-    # A warm start may have brought its rate.
+    # A warm start may have inherited the earlier run's rate.
     chooses_rate = use in BUILT_IN and "learning_rate" not in optimizer
     if optimizer.get("name") == "lbfgs":
         # Every round uses all rows, and training ends at the minimum of the loss.
