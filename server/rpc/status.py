@@ -220,6 +220,7 @@ def _add_platforms(status: pb.StatusResponse, platforms: Sequence[Platform], job
 
 def _add_training(status: pb.StatusResponse, engine: Engine, history: History) -> None:
     """Add what only a training job has: epochs, scores, sites, and the reasons why its policy lets workers wait."""
+    status.constant_loss = engine.constant_loss
     status.has_exploded = engine.has_exploded
     status.steps_per_epoch = engine.steps_per_epoch
     status.total_epochs = engine.total_epochs

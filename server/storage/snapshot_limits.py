@@ -22,6 +22,7 @@ from paramserver.wire.tensors.tensor_file import header_text
 #: These fields may hold any number, even NaN. All other numbers are counts or times.
 _UNBOUNDED_FIELDS = {"loss", "value", "best_loss", "best_losses", "test", "best_test", "denominator", "scale", "keys"}
 _UNBOUNDED_FIELDS |= {"labels", "label_mean", "label_deviation", "weight", "features", "first_loss", "final_loss"}
+_UNBOUNDED_FIELDS |= {"constant_loss"}
 _UNBOUNDED_FIELDS |= {"first", "latest", "peak", "largest_theta", "early_loss"}
 
 #: The schema of a job and `snapshot_transfer` check these fields.

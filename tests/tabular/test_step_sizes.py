@@ -59,6 +59,16 @@ def test_plain_steps_do_not_diverge_at_the_default_rate(settings: dict[str, Any]
     assert r2_score(Y, regress(epochs=15, **settings).predict(X)) > 0.85
 
 
+@pytest.mark.parametrize("row", [0, 399])
+@pytest.mark.parametrize("settings", [{"optimizer": "sgd"}, {"local_steps": 4, "batch_size": 8}], ids=str)
+def test_an_outlier_in_any_shard_does_not_make_a_regression_diverge(row: int, settings: dict[str, Any]) -> None:
+    x = np.random.default_rng(0).normal(size=(400, 20))
+    x[row, 1:] = 100
+    y = x[:, 0] + 0.01 * x[:, 1]
+    result = ps.train("linear_regression", (x, y), epochs=5, contiguous_shards=True, workers=0, **settings)
+    assert r2_score(y, result.predict(x)) > 0.1
+
+
 def test_the_reported_rate_is_the_one_that_gradient_descent_has_used() -> None:
     settings: dict[str, Any] = {"optimizer": "sgd", "batch_size": 0, "steps": 20, "dtype": "float64", "alpha": 0.0}
     result = ps.train("linear_regression", (SCALED, Y), standardize=False, shards=1, workers=0, **settings)

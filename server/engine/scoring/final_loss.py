@@ -16,7 +16,7 @@ from paramserver.server.engine.health.constant_baseline import explain_no_gain
 from paramserver.server.engine.health.no_progress import waited_s
 from paramserver.server.engine.scoring.scoring_round import ScoringRound, spare_sites
 from paramserver.server.engine.view import TrainingView
-from paramserver.wire.statistics.score_sums import add_sums
+from paramserver.wire.statistics.score_sums import add_sums, constant_loss
 
 #: The job ends without its final loss if the missing shards have had no worker, or an overdue one, for this long.
 PATIENCE_S = 30.0
@@ -30,6 +30,8 @@ class FinalLoss:
 
     def __init__(self, engine: TrainingView, best_version: int) -> None:
         self.best_version = best_version
+        #: See `StatusResponse.constant_loss`. It is set by `result`.
+        self.constant_loss = 0.0
         self.round = ScoringRound(range(len(engine.clocks)), engine.leases)
         # Training is over, so the gradients that are still being computed will be refused.
         self.round.begin(engine.version, may_change=False)
@@ -70,5 +72,8 @@ class FinalLoss:
         loss = total / denominator
         if not math.isfinite(loss):
             loss = math.inf
-        engine.warnings.add("no_gain", explain_no_gain(engine.job, loss, add_sums(parts)), effects)
+        sums = add_sums(parts)
+        if 0 < (constant := constant_loss(sums)) < math.inf:
+            self.constant_loss = constant
+        engine.warnings.add("no_gain", explain_no_gain(engine.job, loss, sums), effects)
         return loss

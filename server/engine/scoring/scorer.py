@@ -26,12 +26,14 @@ Verdict = Ending | ev.Broken | None
 class Scorer:
     """The scoring of one job. The holder of shard 0 scores θ alone, unless the data has several parts."""
 
-    def __init__(self, validation: Validation, final_loss: float | None = None) -> None:
+    def __init__(self, validation: Validation, final_loss: float | None = None, constant_loss: float = 0.0) -> None:
         self.validation = validation
         #: Set while the job waits for the sums of all parts.
         self.round: ScoringRound | None = None
         #: The loss of the result on the training data; None unless it was scored.
         self.final_loss = final_loss
+        #: See `StatusResponse.constant_loss`.
+        self.constant_loss = constant_loss
         #: Set once the result is being scored on the training data.
         self._final: FinalLoss | None = None
         self.final_began_at = math.inf
@@ -83,6 +85,7 @@ class Scorer:
         if self._final is not None:
             if self._final.is_over(engine, now):
                 self.final_loss = self._final.result(engine, effects)
+                self.constant_loss = self._final.constant_loss
                 self._is_final_over = True
             return False
         if not engine.job.has_final_loss or self._needs_validation(engine):

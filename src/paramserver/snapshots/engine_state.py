@@ -142,6 +142,8 @@ class EngineState(BaseModel):
     loss: float = math.nan
     #: The loss of the result on the training data; None unless it was scored.
     final_loss: float | None = None
+    #: See `StatusResponse.constant_loss`.
+    constant_loss: float = 0.0
     #: Seconds of training, without the time between a crash and the restart; NaN if it never began.
     elapsed_s: float = math.nan
     staleness: dict[int, int] = {}

@@ -382,8 +382,9 @@ def _choose_local_steps(sections: Sections, use: str) -> None:
     if train.get("local_learning_rate") is None:
         if use in CLICK_MODELS and rate < LOW_RATE_SHARE * default_rate:
             raise JobError(
-                f"learning_rate={rate:g} is far below the default of 1 for {use}, which sizes its own steps and would "
-                'learn too little: leave it out, or name an optimizer, such as optimizer="adam". If you do want such '
+                f"learning_rate={rate:g} is far below the default of 1 for {use}, which chooses its own step sizes. "
+                "At this rate it would learn too little: leave out learning_rate, or name an optimizer, such as "
+                'optimizer="adam". If you do want such '
                 f"short steps, set local_learning_rate={rate:g} instead"
             )
         # The rate that the user has in mind is that of the examples. The server only averages the shards' changes.

@@ -71,7 +71,9 @@ def adapt_rate(sections: Sections, use: str, rows: int) -> None:
     rate = optimizer["learning_rate"]
     # Adagrad's rate for linear models is high already.
     is_high = name == "adagrad" and use in LINEAR_MODELS
-    if use in _LINEAR_CLASSIFIERS and has_few_rows(rows) and not is_high:
+    # The steps of `sgd` shrink with the gradient, so they leave little noise on any number of rows.
+    is_dense_sgd = name == "sgd" and use in LINEAR_MODELS
+    if use in _LINEAR_CLASSIFIERS and (has_few_rows(rows) or is_dense_sgd) and not is_high:
         rate *= CLASSIFIER_RATE_FACTOR
     if name == "sgd":
         rate /= _sgd_amplification(sections, use, rows)

@@ -40,7 +40,9 @@ def check_quality(problem: Problem, result: ps.Result, gaps: list[float]) -> Che
 
 def check_loss(problem: Problem, result: ps.Result, true_loss: float) -> Checks:
     slack = 0.01 * float(problem.reference.constant[0])
-    yield "number:loss", result.loss is not None and abs(result.loss - true_loss) <= 0.1 * true_loss + slack
+    is_lower_bound = problem.reference.has_underflow(problem.old_rows, predict(result, problem.old))
+    highest = np.inf if is_lower_bound else 1.1 * true_loss + slack
+    yield "number:loss", result.loss is not None and 0.9 * true_loss - slack <= result.loss <= highest
     if result.cause == "target":
         yield "number:target", true_loss <= 1.1 * problem.keywords["target_loss"] + slack
 

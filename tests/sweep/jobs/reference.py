@@ -20,6 +20,8 @@ Array: TypeAlias = NDArray[Any]
 POOR = 0.2
 #: A model is good if neither gap is above this.
 GOOD = 0.05
+#: The smallest normal number of float32.
+MIN_PROBABILITY = 1.2e-38
 
 
 class Reference:
@@ -52,12 +54,18 @@ class Reference:
         """Return the mean loss, without penalties. `by_class` says whether the weights of the classes count."""
         y = rows.y.to_numpy()
         if self._classes is not None:
-            losses = -np.log(np.maximum(predicted[y[:, None] == self._classes], 1.2e-38))
+            losses = -np.log(np.maximum(predicted[y[:, None] == self._classes], MIN_PROBABILITY))
         elif self.is_poisson:
             losses = special.kl_div(y, np.maximum(predicted, 1e-38))
         else:
             losses = (predicted - y) ** 2
         return float(np.average(losses, weights=self._weights(rows, by_class)))
+
+    def has_underflow(self, rows: pd.DataFrame, predicted: Array) -> bool:
+        """Return whether the probability of a true class is rounded to 0, so that `loss` is only a lower bound."""
+        if self._classes is None:
+            return False
+        return bool(predicted[rows.y.to_numpy()[:, None] == self._classes].min() < MIN_PROBABILITY)
 
     def scores(self, rows: pd.DataFrame, predicted: Array, by_class: bool) -> dict[str, float]:
         """Return the true scores, under the names that paramserver uses."""

@@ -72,3 +72,13 @@ def test_a_network_that_memorises_noise_is_not_told_to_train_longer() -> None:
     result = ps.train("mlp", (rng.normal(size=(200, 10)), rng.normal(size=200)), batch_size=0, steps=100, workers=0)
     assert result.loss < 0.6 * result.history[50].loss
     assert not result.data.notes
+
+
+def test_learning_the_share_of_a_rare_class_does_not_hide_an_early_end() -> None:
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(3000, 2))
+    y = x[:, 0] > 2.2
+    result = ps.train("logistic_regression", (x, y), optimizer="sgd", batch_size=0, steps=120, shards=1, workers=0)
+    # The classes can be separated, and a constant has 0.07.
+    assert log_loss(y, result.predict_proba(x)) > 0.04
+    assert any("still falling" in note for note in result.data.notes)

@@ -88,7 +88,7 @@ class Mlp(LossOptions):
         return loss, grad
 
     def max_curvature(self, params: Params, batch: Batch) -> float:
-        """Estimate the largest eigenvalue of the Hessian during training, as if the activations were linear."""
+        """Estimate the largest eigenvalue of the Hessian during training, as a sum over the layers."""
         *inputs, output = self._forward(params, batch)
         # The derivative of the output with respect to the outputs of a layer.
         to_output = np.eye(output.shape[1])
@@ -96,7 +96,8 @@ class Mlp(LossOptions):
         for layer in reversed(range(len(inputs))):
             total += float(np.linalg.norm(to_output, 2)) ** 2 * input_curvature(inputs[layer], batch.weights)
             if layer:
-                to_output = params[f"w{layer}"] @ to_output
+                typical_slope = np.sqrt(np.square(self._slope(inputs[layer]), dtype=np.float64).mean())
+                to_output = typical_slope * params[f"w{layer}"] @ to_output
         if self.classifies(batch):
             return SOFTMAX_CURVATURE * total + 2 * self._strength(batch)
         if self.loss == "squared" and self.hidden and batch.label_scaling is None:

@@ -22,7 +22,7 @@ from paramserver.wire.job.states import DIVERGED
 FINAL_LOSS_COUNT = 10
 #: A held-out loss is clearly worse than that of a constant if it is higher by this share.
 CLEARLY_WORSE = 0.02
-#: A loss is still falling if this share of its whole fall came after the second quarter of the steps.
+#: A loss is still falling if this share of its gain over a constant came after the second quarter of the steps.
 LATE_FALL = 0.25
 #: That part of the fall must also exceed this many standard errors.
 MIN_STANDARD_ERRORS = 3
@@ -41,9 +41,11 @@ def after_training(
         job = Job.from_json(status.job_json)
     # The server itself warns of a large rise.
     has_diverged = any(text.startswith(DIVERGED) for text in status.warnings)
+    # The losses of single batches are noisy. A new model that beats a constant has learnt, whatever they say.
+    has_learnt = 0 <= status.loss < status.constant_loss and not job.task.start
     warnings = [
         *status.warnings,
-        "" if has_diverged else loss_has_risen(job, status.stats, history),
+        "" if has_diverged or has_learnt else loss_has_risen(job, status.stats, history),
         "" if status.warnings else still_falling(job, status, history),
         worse_than_constant(job, best, test_scores),
         rows_removed(job, status),
@@ -107,10 +109,12 @@ def still_falling(job: Job, status: Status, history: Sequence[Point]) -> str:
         quarter = len(losses) // 4
         before, last = losses[quarter : 2 * quarter].mean(), losses[-quarter:].mean()
         error = math.hypot(*np.diff(losses[-2 * quarter :])) / math.sqrt(2) / quarter
-    if last >= losses[0] or before - last <= max(LATE_FALL * (losses[0] - last), MIN_STANDARD_ERRORS * error):
+    # With a rare class, most of the fall from the first loss only learns the share of that class.
+    gain = status.constant_loss - status.loss if status.constant_loss else losses[0] - last
+    if gain <= 0 or before - last <= max(LATE_FALL * gain, MIN_STANDARD_ERRORS * error):
         return ""
     return (
-        f"the loss was still falling at the end of training, from {before:.3g} halfway to {last:.3g}: train for more "
+        f"the loss was still falling at the end: {before:.3g} midway, then {last:.3g}. Train for more "
         f"{'steps' if job.train.steps else 'epochs'}, use smaller batches, or raise {learning_rate_setting(job)}"
     )
 

@@ -372,7 +372,7 @@ class TrainingAttempt:
             listed = ", ".join(f"{name} = {value}" for name, value in changes.items())
             if self._job.optimizer.limit_rate and changes.keys() == {"learning_rate"}:
                 # The model's curvature may have lowered the rate.
-                log_method(f"the job runs with {listed} instead of the usual {self._job.optimizer.learning_rate:g}")
+                log_method(f"the job runs with {listed} instead of the default {self._job.optimizer.learning_rate:g}")
             else:
                 log.warning("`paramserver set` has changed this job: it runs with %s", listed)
         self._update_result(changes=changes)
