@@ -38,6 +38,7 @@ from paramserver.snapshots.repartition import repartition
 from paramserver.snapshots.table_files import whole_theta
 from paramserver.training.in_process.client import LocalStream
 from paramserver.wire.errors import JobError
+from paramserver.wire.job.states import NO_BETTER_THAN_CONSTANT
 from paramserver.wire.tensors.codecs import codec_named
 from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
@@ -154,6 +155,8 @@ def reference(number: int, is_program: bool = False) -> Outcome:
     loss = controller.history.columns()["loss"][-1] if is_program else engine.loss
     counts_updates = is_program and (feature.counts_updates or controller.job.train.weighted)
     reason = f"all {engine.version} updates are complete" if counts_updates else engine.reason
+    if is_program:
+        reason = reason.removesuffix(f", but {NO_BETTER_THAN_CONSTANT}")
     return Outcome(
         *(engine.phase, reason, engine.version, tuple(engine.clocks), engine.samples, loss),
         tuple(sorted(engine.staleness.items())),

@@ -80,7 +80,7 @@ def test_every_kind_of_table_supports_text_weights_and_partial_fit(kind: Any) ->
     wrong = np.where(weights, y, np.where(y == "low", "high", "low"))
     whole = ps.Classifier(class_weight="balanced").fit(kind(x), wrong, sample_weight=weights)
     assert accuracy_score(y, whole.predict(kind(x))) > 0.95
-    one, parts = ps.Classifier(epochs=1).fit(kind(x), y), ps.Classifier()
+    one, parts = ps.Classifier(epochs=1, batch_size=256).fit(kind(x), y), ps.Classifier()
     parts.partial_fit(kind(x), y, classes=["low", "high"])
     # The weights depend on the standard deviations of the features, which may differ in the last digit.
     assert parts.model_.theta["w"] == pytest.approx(one.model_.theta["w"], rel=1e-14)

@@ -65,8 +65,8 @@ def test_an_outlier_in_any_shard_does_not_make_a_regression_diverge(row: int, se
     x = np.random.default_rng(0).normal(size=(400, 20))
     x[row, 1:] = 100
     y = x[:, 0] + 0.01 * x[:, 1]
-    result = ps.train("linear_regression", (x, y), epochs=5, contiguous_shards=True, workers=0, **settings)
-    assert r2_score(y, result.predict(x)) > 0.1
+    result = ps.train("linear_regression", (x, y), epochs=20, contiguous_shards=True, workers=0, **settings)
+    assert r2_score(y, result.predict(x)) > 0.5
 
 
 def test_the_reported_rate_is_the_one_that_gradient_descent_has_used() -> None:

@@ -28,6 +28,8 @@ MAX_SCANNED_ROWS = 250_000
 MAX_SMALL_VALUES = 20_000_000
 #: The rate of local steps if the curvature allows it. The server's rate may be that of an adaptive optimizer.
 LOCAL_RATE = 0.1
+#: At a lower rate, the ever shorter steps of Adagrad would not carry a new model's weights far enough.
+MIN_ADAGRAD_RATE = 0.05
 #: If a feature's root mean square is above this, no single rate suits both its weight and the intercept.
 MAX_FEATURE_SIZE = 30.0
 
@@ -76,7 +78,8 @@ def server_rate(model: Model, data: JobData, theta: Params, shard: int, square_s
                 curvature = max(curvature, pushes * _batch_curvature(model, data, theta, each, rows))
             if not was_read:
                 data.forget(each)
-    return max(_limited(optimizer.learning_rate, factor * curvature), optimizer.final_learning_rate)
+    lowest = MIN_ADAGRAD_RATE if optimizer.name == "adagrad" and not job.task.start else 0.0
+    return max(_limited(optimizer.learning_rate, factor * curvature), lowest, optimizer.final_learning_rate)
 
 
 def local_rate(model: Model, data: JobData, theta: Params, shard: int) -> float:

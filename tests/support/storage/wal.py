@@ -53,7 +53,8 @@ def state_of(snapshot: Snapshot | None) -> dict[str, Any]:
     assert snapshot.engine is not None
     history = {name: column.tobytes() for name, column in (snapshot.history or {}).items()}
     # The last version has two states: before and after its loss is scored. The log ends with the first.
-    unscored = {"phase": "train", "final_loss": None} if snapshot.engine.final_loss is not None else {}
+    is_scored = snapshot.engine.final_loss is not None
+    unscored = {"phase": "train", "final_loss": None, "constant_loss": 0.0} if is_scored else {}
     return {
         "engine": repr(snapshot.engine.model_copy(update={"elapsed_s": 0.0, **unscored})),
         "theta": snapshot.parameters.theta.tobytes(),
