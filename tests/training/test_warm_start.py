@@ -201,7 +201,7 @@ def test_what_a_model_cannot_learn_is_named(model: Any, first: Any, now: Any, me
 def test_new_regression_labels_are_not_classes() -> None:
     x = X.toarray()
     first = ps.train("linear_regression", (x, Y * 3), workers=0)
-    how: dict[str, Any] = {"epochs": 300, "optimizer": "sgd", "workers": 0}
+    how: dict[str, Any] = {"epochs": 300, "batch_size": 256, "optimizer": "sgd", "workers": 0}
     now = ps.train("linear_regression", (x, Y * 5), start=first, **how)
     assert now.model is not None
     fresh = ps.train("linear_regression", (x, Y * 5), standardize=True, **how)
