@@ -94,7 +94,10 @@ def test_a_slow_save_outlasts_a_repeated_sigterm_and_loses_no_step(project: Comm
 
     project.slow.unlink()
     before = project.steps()
-    assert project.start(command).wait(DEADLINE_S) == 0
+    process = project.start(command)
+    # Wait for the start separately: on a busy machine, importing PyTorch takes most of a deadline.
+    until(lambda: project.steps() > before, "the run to continue")
+    assert process.wait(DEADLINE_S) == 0
     # The step that was interrupted is computed again, and a job may try its model first.
     assert project.steps() - before <= STEPS - reached + 3
 

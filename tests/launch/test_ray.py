@@ -67,6 +67,8 @@ def nodes(code: Path) -> Iterator[dict[str, Callable[[], None]]]:
     with tempfile.TemporaryDirectory(prefix="ray-") as folder, pytest.MonkeyPatch.context() as patch:
         # Otherwise, Ray writes the cluster's address to /tmp/ray, which may not exist and which other programs read.
         patch.setenv("RAY_TMPDIR", folder)
+        # By default, Ray's workers have so low a priority that other tests can keep them from starting.
+        patch.setenv("RAY_worker_niceness", "0")
         head = {"node_ip_address": "127.0.0.2", "num_cpus": 2, "_system_config": HEALTH}
         cluster = Cluster(initialize_head=True, head_node_args=head | small, enable_token_auth=False)
         try:
