@@ -69,6 +69,15 @@ def test_an_outlier_in_any_shard_does_not_make_a_regression_diverge(row: int, se
     assert r2_score(y, result.predict(x)) > 0.5
 
 
+def test_local_steps_allow_for_an_outlier_that_the_sampled_batches_miss() -> None:
+    x = np.random.default_rng(0).normal(size=(4000, 20))
+    x[0, 1:] = 100
+    y = x[:, 0] + 0.01 * x[:, 1]
+    settings: dict[str, Any] = {"local_steps": 16, "batch_size": 16, "epochs": 5, "contiguous_shards": True}
+    result = ps.train("linear_regression", (x, y), workers=0, **settings)
+    assert r2_score(y, result.predict(x)) > 0.8
+
+
 def test_the_reported_rate_is_the_one_that_gradient_descent_has_used() -> None:
     settings: dict[str, Any] = {"optimizer": "sgd", "batch_size": 0, "steps": 20, "dtype": "float64", "alpha": 0.0}
     result = ps.train("linear_regression", (SCALED, Y), standardize=False, shards=1, workers=0, **settings)

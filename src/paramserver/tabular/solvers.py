@@ -384,8 +384,7 @@ def _choose_local_steps(sections: Sections, use: str) -> None:
             raise JobError(
                 f"learning_rate={rate:g} is far below the default of 1 for {use}, which chooses its own step sizes. "
                 "At this rate it would learn too little: leave out learning_rate, or name an optimizer, such as "
-                'optimizer="adam". If you do want such '
-                f"short steps, set local_learning_rate={rate:g} instead"
+                f'optimizer="adam". If you do want such short steps, set local_learning_rate={rate:g} instead'
             )
         # The rate that the user has in mind is that of the examples. The server only averages the shards' changes.
         train["local_learning_rate"] = optimizer.pop("learning_rate", default_rate)

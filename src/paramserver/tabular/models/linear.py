@@ -82,9 +82,8 @@ class _LinearModel(Penalty, ABC):
 
     def max_curvature(self, params: Params, batch: Batch) -> float:  # noqa: ARG002
         """Estimate the largest eigenvalue of the Hessian during training."""
-        return self._max_curvature_of_score(batch) * input_curvature(batch.flat, batch.weights) + 2 * self._strength(
-            batch
-        )
+        of_loss = self._max_curvature_of_score(batch) * input_curvature(batch.flat, batch.weights)
+        return of_loss + 2 * self._strength(batch)
 
 
 @np.errstate(invalid="ignore")
