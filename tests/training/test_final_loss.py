@@ -121,3 +121,12 @@ def test_a_model_that_exits_only_in_the_scoring_is_returned() -> None:
     result = ps.train(Line(), (X, Y), batch_size=8, steps=3, optimizer="sgd", learning_rate=1, workers=0)
     assert (result.status, result.is_loss_recent, result.theta["w"].tolist()) == ("done", True, [-3])
     assert any("too many rows" in note for note in result.data.notes)
+
+
+@pytest.mark.long
+def test_read_returns_the_parameters_whose_loss_was_reported() -> None:
+    settings: dict[str, Any] = {"validation": "builtin:digits/test", "early_stopping": 1, "learning_rate": 0.1}
+    with ps.LocalCluster(workers=1, servers=2) as cluster:
+        result = ps.train("mlp", "builtin:digits/train", server=cluster.address, job_name="a", run=False, **settings)
+        np.testing.assert_equal(ps.read(cluster.address, "a"), result.theta)
+    assert result.cause == "validation"

@@ -7,11 +7,13 @@ from collections.abc import Mapping
 
 from numpy.typing import ArrayLike
 
+from paramserver.client.connection.client import FINAL_STATES
 from paramserver.pull_push.calls import RETRY_DELAY_S
 from paramserver.pull_push.environment import chosen_address, chosen_name
 from paramserver.pull_push.forks import check_not_forked
 from paramserver.training.client import Client
 from paramserver.wire.errors import NotReady
+from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server
 
@@ -29,6 +31,7 @@ def read(
     """Return the current parameters of a job, during training or after it.
 
     All values belong to one version of θ. To read repeatedly, or to get that version, use `Client.pull`.
+    After a job with validation data, this is the θ that `train` returns. With `rows`, it is always the latest θ.
     A program's tensors come in the order of the `init` that created the job, followed by its tables.
     Warnings about the result, such as a divergence or a failure, are logged once.
 
@@ -67,8 +70,13 @@ def read(
         client._seen_warnings = _seen_warnings
         while True:
             try:
-                return client.pull(name, rows=rows)[0]
+                return client.pull(name, best=rows is None and _has_ended_with_best(client, name), rows=rows)[0]
             except NotReady:
                 if time.monotonic() >= deadline:
                     raise
             time.sleep(RETRY_DELAY_S)
+
+
+def _has_ended_with_best(client: Client, name: str) -> bool:
+    status = client.status(name)
+    return status.state in FINAL_STATES and status.HasField("best") and Job.from_json(status.job_json).returns_best
