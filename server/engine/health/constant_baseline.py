@@ -15,7 +15,7 @@ from paramserver.wire.statistics.score_sums import constant_loss
 
 #: A model must beat a constant's loss by this fraction. Useful models of rare clicks gain only a few percent.
 MIN_GAIN = 0.002
-#: A model that raises the loss by more than this share has overshot, so more steps would not help.
+#: If the loss exceeds a constant's by more than this share, the training is to blame, and not the features.
 CLEAR_RISE = 0.1
 #: The margin for a warm start. The relative error of a mean loss is about 1 / √rows.
 STANDARD_ERRORS = 3
@@ -30,18 +30,15 @@ def explain_no_gain(job: Job, loss: float, sums: pb.ScoreSums) -> str:
     chance = STANDARD_ERRORS / math.sqrt(sums.weight) if job.task.start else 0.0
     if loss < (1 - MIN_GAIN + chance) * constant:
         return ""
-    # A classifier starts with equal odds, which are far worse than a constant if a class is rare.
-    untrained = max(constant, math.log(max(1, len(sums.class_weights))))
     advice = "check that the features can predict the label"
     if job.optimizer.uses_line_search:
         advice += ", and that the penalty is not too high"
-    elif loss > (1 + CLEAR_RISE) * untrained:
-        advice = f"lower {learning_rate_setting(job)}, or train for longer if the loss was falling"
     elif loss > (1 + CLEAR_RISE) * constant:
-        advice = f"train for longer, or raise {learning_rate_setting(job)} if the loss was falling"
+        # An untrained model can be far worse than a constant too, so this need not be an overshoot.
+        advice = f"if the loss was falling, train for longer, or raise {learning_rate_setting(job)}. If not, lower it"
     else:
         advice += f". If they can, train for longer, or change {learning_rate_setting(job)}"
     return (
-        f"{NO_BETTER_THAN_CONSTANT}: its loss on the training data is {loss:.4g}, and a constant prediction gives "
-        f"{constant:.4g}. {advice[0].upper()}{advice[1:]}"
+        f"{NO_BETTER_THAN_CONSTANT}: its loss on the training data is {loss:.6g}, and a constant prediction gives "
+        f"{constant:.6g}. {advice[0].upper()}{advice[1:]}"
     )
