@@ -21,7 +21,7 @@ PATIENCE = 3
 TARGET_ROWS = 10_000
 #: A mean that does not cover an epoch has at least this many steps. Programs use it too: they have no epochs.
 MIN_TARGET_STEPS = 10
-#: A job's reason reports a missed target if the loss of its result exceeds it by more than this share.
+#: A job has missed its target if the loss of its result exceeds it by more than this share.
 TARGET_MARGIN = 0.05
 
 
@@ -99,15 +99,14 @@ def target_period(job: Job, rows: Sequence[int]) -> int:
     return math.ceil(min(per_epoch, enough))
 
 
-def with_missed_target(job: Job, ending: Ending, final_loss: float | None) -> str:
-    """Return the reason of an ending. If the steps reached the target but the result misses it, say so."""
+def with_missed_target(job: Job, ending: Ending, final_loss: float | None) -> Ending:
+    """Return an ending, corrected if the steps have reached the target but the result misses it."""
     target = job.stop.target_loss
     if ending.cause != "target" or target is None or final_loss is None:
-        return ending.reason
-    remark = f"; the result misses it, with a loss of {final_loss:.6g}"
-    if final_loss <= target + TARGET_MARGIN * abs(target) or remark in ending.reason:
-        return ending.reason
-    return ending.reason + remark
+        return ending
+    if final_loss <= target + TARGET_MARGIN * abs(target):
+        return ending
+    return Ending("missed_target", f"{ending.reason}; the result misses it, with a loss of {final_loss:.6g}")
 
 
 def all_complete(job: Job, total_steps: int) -> Ending:

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pytest
-from scipy import sparse
+from scipy import sparse, special
 from sklearn.datasets import load_breast_cancer, load_iris
 from sklearn.metrics import log_loss, r2_score
 
@@ -139,6 +139,29 @@ def test_a_click_model_does_not_memorise_rare_ids(optimizer: str) -> None:
     new = rows[2000:]
     loss = log_loss(new.y, train_clicks(rows[:2000], optimizer=optimizer).predict_proba(new))
     assert loss < log_loss(new.y, np.full(len(new), new.y.mean()))
+
+
+@pytest.mark.parametrize("optimizer", ["adam", "adagrad", "ftrl"])
+def test_one_epoch_learns_clicks_from_two_columns(optimizer: str) -> None:
+    rng = np.random.default_rng(0)
+    ids = rng.integers(100, size=(6000, 2)) + np.array([0, 100])
+    chances = special.expit(rng.normal(size=200)[ids].sum(axis=1))
+    rows = pd.DataFrame(ids, columns=["user", "item"]).assign(y=rng.random(6000) < chances)
+    settings: dict[str, Any] = {"label": "y", "hash": ["user", "item"], "optimizer": optimizer, "workers": 0}
+    result = ps.train("sparse_logistic_regression", rows[:5000], **settings)
+    new = rows[5000:]
+    # A constant is 0.15 above the true chances.
+    assert log_loss(new.y, result.predict_proba(new)) < log_loss(new.y, chances[5000:]) + 0.04
+
+
+@pytest.mark.parametrize("choice", [{}, {"ignore": ["c2", "c3"], "weight": "c4"}, {"features": ["c0", "c1"]}], ids=str)
+def test_a_click_model_has_the_same_rate_for_a_table_and_its_file(choice: dict[str, Any], tmp_path: Path) -> None:
+    rows = clicks(200)
+    rows.to_csv(tmp_path / "clicks.csv", index=False)
+    settings: dict[str, Any] = {"label": "y", "hash": ["c0"], "optimizer": "ftrl", "workers": 0, "run": False} | choice
+    of_table = ps.train("sparse_logistic_regression", rows, **settings)
+    of_file = ps.train("sparse_logistic_regression", tmp_path / "clicks.csv", **settings)
+    assert of_table.job.optimizer == of_file.job.optimizer
 
 
 def test_a_click_model_refuses_a_rate_that_was_meant_for_an_optimizer() -> None:

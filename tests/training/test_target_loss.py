@@ -50,6 +50,8 @@ def test_an_extended_run_stops_at_the_same_step_with_a_result_that_reaches_the_t
 def test_the_reason_says_if_the_last_update_has_spoiled_the_result(tmp_path: Path) -> None:
     for steps in (1, 2, 3):
         result = train(target_loss=10, batch_size=0, learning_rate=2, steps=steps, run=tmp_path / "run")
+        assert result.cause == "missed_target"
+        assert any("reached target_loss=10. Set a lower target" in note for note in result.data.notes)
         _, loss = result.reason.split("; the result misses it, with a loss of ")
         loss = loss.removesuffix(", but the model is no better than a constant")
         assert float(loss) == pytest.approx(np.mean((result.predict(X) - Y) ** 2), rel=1e-4)

@@ -169,7 +169,7 @@ def _describe_length(sections: Sections) -> str:
 
 def memorises_ids(sections: Sections, use: str) -> bool:
     """Return whether a click model has an adaptive optimizer, which would memorise rare ids in a second epoch."""
-    name = sections["optimizer"].get("name", "sgd")
+    name = sections.get("optimizer", {}).get("name", "sgd")
     is_adaptive = name != "sgd" and record_of(name).rates is not None
     return use in CLICK_MODELS and is_adaptive and sections.get("train", {}).get("local_update") != "difference"
 

@@ -31,6 +31,8 @@ CLASSIFIER_RATE_FACTOR = 3
 _LINEAR_CLASSIFIERS = frozenset({"logistic_regression", "softmax_regression", "sparse_logistic_regression"})
 #: The single epoch of a model for click data has about this many steps. Fewer steps learn less; more take longer.
 _CLICK_STEPS = 128
+#: The usual rates of click models suit this many values in a row, as in Criteo's data.
+_CLICK_ROW_VALUES = 39
 #: These optimizers learn clicks from summed gradients, so that an example counts the same in a batch of any size.
 _SUMMING_OPTIMIZERS = ("ftrl", "adagrad")
 #: The largest default batch with summed gradients.
@@ -61,8 +63,9 @@ def choose_batch(sections: Sections, use: str, profile: DataProfile, is_replaced
     data.setdefault("batch_size", math.ceil(batch / shards) if data["batch_of"] == "shard" else batch)
 
 
-def adapt_rate(sections: Sections, use: str, rows: int) -> None:
-    """Adapt the optimizer's usual learning rate to the rows and the other settings."""
+def adapt_rate(sections: Sections, use: str, profile: DataProfile) -> None:
+    """Adapt the optimizer's usual learning rate to the data and the other settings."""
+    rows = profile.rows
     optimizer = sections["optimizer"]
     train = sections.get("train", {})
     name = optimizer["name"]
@@ -75,6 +78,8 @@ def adapt_rate(sections: Sections, use: str, rows: int) -> None:
     is_dense_sgd = name == "sgd" and use in LINEAR_MODELS
     if use in _LINEAR_CLASSIFIERS and (has_few_rows(rows) or is_dense_sgd) and not is_high:
         rate *= CLASSIFIER_RATE_FACTOR
+    if memorises_ids(sections, use):
+        rate *= _narrow_rows_factor(use, name, profile.row_values)
     if name == "sgd":
         rate /= _sgd_amplification(sections, use, rows)
     optimizer["learning_rate"] = float(f"{rate:.3g}")
@@ -104,6 +109,15 @@ def _choose_click_batch(sections: Sections, profile: DataProfile) -> int:
     if not (rows := profile.rows or profile.nbytes // _ROW_BYTES):
         return _SUMMED_BATCH if is_summed else BATCH_SIZE
     return min(rows // _CLICK_STEPS, _MAX_SUMMED_BATCH if is_summed else BATCH_SIZE)
+
+
+def _narrow_rows_factor(use: str, optimizer: str, row_values: int) -> float:
+    """Return the factor for a click model's rate. If n weights add up to a score, each must reach about 1 / √n."""
+    if not 0 < row_values < _CLICK_ROW_VALUES:
+        return 1.0
+    factor = math.sqrt(_CLICK_ROW_VALUES / row_values)
+    # Adam takes full steps on factors however small their gradients are, and the score has products of two of them.
+    return math.sqrt(factor) if use == "factorization_machine" and optimizer in ("adam", "adamw") else factor
 
 
 def _sgd_amplification(sections: Sections, use: str, rows: int) -> float:

@@ -41,6 +41,7 @@ class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CAUSE_INTERRUPT: _ClassVar[Cause]
     CAUSE_ABANDONED: _ClassVar[Cause]
     CAUSE_PROGRAM: _ClassVar[Cause]
+    CAUSE_MISSED_TARGET: _ClassVar[Cause]
 FAILURE_KIND_UNSPECIFIED: FailureKind
 FAILURE_KIND_JOB: FailureKind
 FAILURE_KIND_DATA: FailureKind
@@ -68,6 +69,7 @@ CAUSE_REQUEST: Cause
 CAUSE_INTERRUPT: Cause
 CAUSE_ABANDONED: Cause
 CAUSE_PROGRAM: Cause
+CAUSE_MISSED_TARGET: Cause
 
 class Platform(_message.Message):
     __slots__ = ("system", "versions", "arithmetic")

@@ -16,7 +16,7 @@ from paramserver.system.new_files import write_text
 from paramserver.wire.errors import ProtocolError, StateError
 
 #: What processes send each other, and what a worker computes for a job.
-PROTOCOL = 16
+PROTOCOL = 17
 
 #: A saved model: its files, and how it turns new data into features. Runs and snapshots contain models, so
 #: `STATE_FORMAT` and `CACHE_FORMAT` must rise with it.
@@ -24,7 +24,7 @@ MODEL_FORMAT = 4
 
 #: Run directories, state directories and backups, with everything in them: snapshots, logs, the lists of jobs and keys,
 #: and the states of scripts. It is separate from `MODEL_FORMAT`, so that saved models outlive changes to the server.
-STATE_FORMAT = 10
+STATE_FORMAT = 11
 
 #: Converted data in the cache: its files, and the interpretation of cells. Entries of another format are not used.
 CACHE_FORMAT = 14

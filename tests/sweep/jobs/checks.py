@@ -45,6 +45,8 @@ def check_loss(problem: Problem, result: ps.Result, true_loss: float) -> Checks:
     yield "number:loss", result.loss is not None and 0.9 * true_loss - slack <= result.loss <= highest
     if result.cause == "target":
         yield "number:target", true_loss <= 1.1 * problem.keywords["target_loss"] + slack
+    if result.cause == "missed_target":
+        yield "number:target", true_loss > problem.keywords["target_loss"]
 
 
 def check_scores(problem: Problem, result: ps.Result, predicted: Array) -> Checks:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sized
 from contextlib import suppress
 from pathlib import PurePath
 from typing import Any, NamedTuple
@@ -24,11 +25,29 @@ class DataProfile(NamedTuple):
     #: The size of all files; 0 if there are none that this machine can read.
     nbytes: int = 0
     is_sparse: bool = False
+    #: The number of feature columns, or for sparse data the mean number of stored values in a row; 0 if it is unknown.
+    row_values: int = 0
 
 
 def visible_files(name: str, access: Access) -> FileSummary | None:
     """Like `describe_files`, but give up soon on a URL that does not answer."""
     return None if is_unreachable(name, access) else describe_files(name, access)
+
+
+def count_row_values(x: Any, data: Mapping[str, Any]) -> int:
+    """Return `DataProfile.row_values` for features or a table in memory, given the settings of the section `data`."""
+    shape: tuple[int, ...] = (1, len(x)) if isinstance(x, Mapping) else getattr(x, "shape", ())
+    if len(shape) != 2 or not shape[0]:
+        return 0
+    if hasattr(x, "nnz"):
+        return math.ceil(int(x.nnz) / shape[0])
+    features, ignored = (_count_names(data.get(key)) for key in ("features", "ignore"))
+    return features or max(0, int(shape[1]) - ignored - bool(data.get("label")) - bool(data.get("weight")))
+
+
+def _count_names(names: Any) -> int:
+    # Invalid values are reported when the job is created.
+    return 1 if isinstance(names, str) else len(names) if isinstance(names, Sized) else 0
 
 
 def read_profile(data: Mapping[str, Any], access: Access, needs_rows: bool) -> DataProfile:
@@ -46,9 +65,10 @@ def read_profile(data: Mapping[str, Any], access: Access, needs_rows: bool) -> D
         sparse_suffixes = FORMATS["svmlight"][0].split()
         suffixes = PurePath(name.lower()).suffixes + PurePath(name.lower().partition("?")[0]).suffixes
         return DataProfile(is_sparse=any(suffix in sparse_suffixes for suffix in suffixes))
-    rows = 0
+    rows = row_values = 0
     if not files.is_large and (needs_rows or files.nbytes <= _TINY_BYTES):
         choice = {key: data[key] for key in ("label", "columns", "hash", "features", "ignore", "weight") if key in data}
         with suppress(ParamserverError, TypeError):
-            rows = open_source(name, access=access, allow_missing=True, **choice).rows
-    return DataProfile(rows, files.nbytes, files.format == "svmlight")
+            source = open_source(name, access=access, allow_missing=True, **choice)
+            rows, row_values = source.rows, count_row_values(source.unchecked.x, {})
+    return DataProfile(rows, files.nbytes, files.format == "svmlight", row_values)

@@ -57,8 +57,8 @@ def read_origin(run: Path) -> RunOrigin:
     """
     try:
         fields = json.loads((run / ORIGIN_FILE).read_text(encoding="utf-8"))
-        job, objects, length, name, (rows, nbytes, is_sparse), python = RunIdentity(**fields["identity"])
-        profile = DataProfile(int(rows), int(nbytes), bool(is_sparse))
+        job, objects, length, name, (rows, nbytes, is_sparse, row_values), python = RunIdentity(**fields["identity"])
+        profile = DataProfile(int(rows), int(nbytes), bool(is_sparse), int(row_values))
         identity = RunIdentity(dict(job), dict(objects), dict(length), str(name), profile, str(python))
         # Accept only the length keys: they are merged into the job, and other keys could name code.
         if not all(key in LENGTH_KEYS and isinstance(n, int | float) for key, n in identity.first_length.items()):

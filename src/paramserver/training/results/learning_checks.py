@@ -47,6 +47,7 @@ def after_training(
         *status.warnings,
         "" if has_diverged or has_learnt else loss_has_risen(job, status.stats, history),
         "" if status.warnings else still_falling(job, status, history),
+        missed_target(job, status),
         worse_than_constant(job, best, test_scores),
         rows_removed(job, status),
     ]
@@ -129,6 +130,16 @@ def _may_memorise(job: Job, steps: int) -> bool:
     # A matrix factorization that learns example by example memorises rows unless its rate is low.
     rate = job.train.local_learning_rate or math.inf
     return use in CLICK_MODELS or rate >= LOW_RATE_SHARE * online_rate(use, job.data.shards)
+
+
+def missed_target(job: Job, status: Status) -> str:
+    """Warn if a job has stopped at its target, but its result is worse than its last steps."""
+    if status.cause != "missed_target":
+        return ""
+    return (
+        f"the result has a loss of {status.loss:.6g}, although the last steps reached target_loss="
+        f"{job.stop.target_loss:g}. Set a lower target, or use validation and early_stopping instead"
+    )
 
 
 def rows_removed(job: Job, status: Status) -> str:

@@ -371,7 +371,7 @@ class TrainingAttempt:
         if changes and changes != self._result.changes:
             listed = ", ".join(f"{name} = {value}" for name, value in changes.items())
             if self._job.optimizer.limit_rate and changes.keys() == {"learning_rate"}:
-                # The model's curvature may have lowered the rate.
+                # The status does not say whether the curvature or `paramserver set` has changed the rate.
                 log_method(f"the job runs with {listed} instead of the default {self._job.optimizer.learning_rate:g}")
             else:
                 log.warning("`paramserver set` has changed this job: it runs with %s", listed)

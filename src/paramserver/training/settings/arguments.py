@@ -20,7 +20,7 @@ from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
-from paramserver.tabular.readers.data_profile import DataProfile
+from paramserver.tabular.readers.data_profile import DataProfile, count_row_values
 from paramserver.tabular.readers.formats import column_choice
 from paramserver.tabular.readers.memory import open_table, write_table
 from paramserver.tabular.saved_model import SavedModel, read_theta, write_theta
@@ -131,8 +131,9 @@ class Arguments:
         if self._shard_sizes:
             self._section("data").update(keys_for(self._shard_sizes, settings))
         x = source[0] if isinstance(source, tuple) and source else source
+        row_values = count_row_values(x, self._section("data"))
         #: What this call has found out about the data.
-        self.profile = DataProfile(rows_of(x), is_sparse=hasattr(x, "tocsr"))
+        self.profile = DataProfile(rows_of(x), is_sparse=hasattr(x, "tocsr"), row_values=row_values)
         if ("data", "source") not in self._objects:
             self.profile = profile_of(self._sections, self.access)
         use = self._objects.get(("task", "use"), self._section("task")["use"])

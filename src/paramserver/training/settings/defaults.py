@@ -84,8 +84,10 @@ def without_method_note() -> Iterator[None]:
 
 
 def profile_of(sections: Sections, access: Access) -> DataProfile:
-    """Return the profile of the data that the settings name. Only dense built-in models choose epochs by its rows."""
-    return read_profile(sections["data"], access, needs_rows=sections["task"]["use"] in DENSE_MODELS)
+    """Return the profile of the data that the settings name. Only some defaults justify reading its rows."""
+    use = sections["task"]["use"]
+    needs_rows = use in DENSE_MODELS or solvers.memorises_ids(sections, use)
+    return read_profile(sections["data"], access, needs_rows)
 
 
 def fill_in(sections: Sections, model: Any, profile: DataProfile, access: Access, *, earlier: Job | None = None) -> str:
@@ -121,7 +123,7 @@ def fill_in(sections: Sections, model: Any, profile: DataProfile, access: Access
     solvers.choose_steps(sections, use, profile.rows, is_replaced=bool(cause))
     _choose_optimizer(sections, use, custom)
     if chooses_rate:
-        step_sizes.adapt_rate(sections, use, profile.rows)
+        step_sizes.adapt_rate(sections, use, profile)
     _add_averages(optimizer, getattr(custom, "averaged", ()))
     if not has_own_rate:
         _choose_weighting(sections, has_own_length)

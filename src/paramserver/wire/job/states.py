@@ -11,7 +11,18 @@ JobState = Literal[
 ]
 #: Why a job is done or stopped; empty in its other states.
 Cause = Literal[
-    "", "steps", "converged", "stalled", "target", "validation", "time", "request", "interrupt", "abandoned", "program"
+    "",
+    "steps",
+    "converged",
+    "stalled",
+    "target",
+    "missed_target",
+    "validation",
+    "time",
+    "request",
+    "interrupt",
+    "abandoned",
+    "program",
 ]
 #: Which error ended a job or a worker's part in it, see `errors.failure`.
 FailureKind = Literal["", "job", "data", "model", "not_finite"]
