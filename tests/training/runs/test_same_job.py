@@ -73,8 +73,9 @@ def test_more_epochs_continue_with_the_state_of_the_optimizer(tmp_path: Path, fi
     longer = ps.train(model, (X, Y), epochs=10, workers=second, run=tmp_path, **given)
     assert longer.theta_sha256 == expected.theta_sha256
     assert [point.loss for point in longer.history] == [point.loss for point in expected.history]
-    # Six epochs of four steps on four shards.
-    assert model.calls + sum(longer.gradient_counts.values()) == 6 * 4 * 4
+    # Six epochs of four steps on four shards. The final loss calls the model once more for each shard.
+    gradients = sum(longer.gradient_counts.values()) if second else model.calls - 4
+    assert gradients == 6 * 4 * 4
 
 
 def test_a_longer_run_keeps_the_optimizer_that_was_chosen_for_its_first_length(tmp_path: Path) -> None:
@@ -92,7 +93,8 @@ def test_a_stopped_run_is_unfinished(tmp_path: Path) -> None:
     assert stopped.status == "stopped"
     model = Counting()
     again = ps.train(model, (X, Y), run=tmp_path, **given)
-    assert model.calls == 5000 - stopped.steps
+    # One call is for the final loss.
+    assert model.calls == 5000 - stopped.steps + 1
     assert again.theta_sha256 == ps.train(Counting(), (X, Y), **given).theta_sha256
 
 
@@ -101,7 +103,8 @@ def test_an_object_that_training_has_changed_continues_its_run(tmp_path: Path) -
     model = Counting()
     for steps in (3, 6, 9):
         ps.train(model, (X, Y), steps=steps, shards=1, workers=0, run=tmp_path)
-    assert model.calls == 9
+    # Each call of `train` takes three steps, and computes a final loss.
+    assert model.calls == 3 * (3 + 1)
 
 
 @pytest.mark.exhaustive
@@ -189,7 +192,8 @@ def test_a_signal_during_an_update_waits_for_its_end(tmp_path: Path, monkeypatch
         ps.train(Counting(), (X, Y), run=tmp_path, **given)
     model = Counting()
     assert ps.train(model, (X, Y), run=tmp_path, **given).theta_sha256 == expected.theta_sha256
-    assert model.calls == 20 * 4
+    # The remaining steps and the final loss, on four shards.
+    assert model.calls == (20 + 1) * 4
 
 
 @pytest.mark.long
