@@ -51,7 +51,10 @@ class ResultWarnings:
 
 def list_warnings(texts: Mapping[Topic, str], state: str, reason: str) -> list[str]:
     """Return the warnings that viewers get of a job in this state. A failure replaces all others."""
-    return [f"the job has failed: {reason}"] if state == "failed" else [*texts.values()]
+    if state == "failed":
+        return [f"the job has failed: {reason}"]
+    # A divergence already explains why a model is no better than a constant.
+    return [text for topic, text in texts.items() if not (topic == "no_gain" and "diverged" in texts)]
 
 
 def qualified_reason(reason: str, texts: Mapping[Topic, str]) -> str:
