@@ -7,7 +7,6 @@ from collections.abc import Mapping
 
 from numpy.typing import ArrayLike
 
-from paramserver.client.connection.client import FINAL_STATES
 from paramserver.pull_push.calls import RETRY_DELAY_S
 from paramserver.pull_push.environment import chosen_address, chosen_name
 from paramserver.pull_push.forks import check_not_forked
@@ -79,4 +78,6 @@ def read(
 
 def _has_ended_with_best(client: Client, name: str) -> bool:
     status = client.status(name)
-    return status.state in FINAL_STATES and status.HasField("best") and Job.from_json(status.job_json).returns_best
+    return (
+        status.state in ("done", "stopped") and status.HasField("best") and Job.from_json(status.job_json).returns_best
+    )
