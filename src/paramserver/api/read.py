@@ -12,7 +12,6 @@ from paramserver.pull_push.environment import chosen_address, chosen_name
 from paramserver.pull_push.forks import check_not_forked
 from paramserver.training.client import Client
 from paramserver.wire.errors import NotReady
-from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server
 
@@ -69,15 +68,8 @@ def read(
         client._seen_warnings = _seen_warnings
         while True:
             try:
-                return client.pull(name, best=rows is None and _has_ended_with_best(client, name), rows=rows)[0]
+                return client._read(name) if rows is None else client.pull(name, rows=rows)[0]
             except NotReady:
                 if time.monotonic() >= deadline:
                     raise
             time.sleep(RETRY_DELAY_S)
-
-
-def _has_ended_with_best(client: Client, name: str) -> bool:
-    status = client.status(name)
-    return (
-        status.state in ("done", "stopped") and status.HasField("best") and Job.from_json(status.job_json).returns_best
-    )

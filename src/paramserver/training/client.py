@@ -137,6 +137,19 @@ class Client(ControlClient):
             write_theta(path, theta)
         return theta, pulled.version
 
+    def _read(self, job: str) -> dict[str, Array]:
+        """Return the latest parameters, or those of the result once the job has ended."""
+        # Pull first, because a worker's key may read a program, but not its status.
+        pulled, status = self._pull(pb.PullRequest(job_id=self._chosen(job)))
+        if status is None:
+            return pulled.theta
+        has_ended = status.state in ("done", "stopped")
+        if has_ended and status.HasField("best") and Job.from_json(status.job_json).returns_best:
+            pulled, _ = self._pull(pb.PullRequest(job_id=status.job_id, best=True))
+        from paramserver.training.results.evaluate import in_data_units
+
+        return in_data_units(status, pulled.theta)
+
     def result(self, job: str = "", *, file: str | Path | None = None) -> tuple[Status, dict[str, Array], int]:
         """Return the status of a job, the parameters that `train` would return for it now, and their version.
 
