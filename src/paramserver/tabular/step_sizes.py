@@ -108,7 +108,9 @@ def _choose_click_batch(sections: Sections, profile: DataProfile) -> int:
     is_summed = is_summing and train.get("reduce") == "sum"
     if not (rows := profile.rows or profile.nbytes // _ROW_BYTES):
         return _SUMMED_BATCH if is_summed else BATCH_SIZE
-    return min(rows // _CLICK_STEPS, _MAX_SUMMED_BATCH if is_summed else BATCH_SIZE)
+    # Many small steps on a few rows would make a warm start forget the earlier model.
+    smallest = BATCH_SIZE if earlier_model(sections) else 1
+    return min(max(smallest, rows // _CLICK_STEPS), _MAX_SUMMED_BATCH if is_summed else BATCH_SIZE)
 
 
 def _narrow_rows_factor(use: str, optimizer: str, row_values: int) -> float:
