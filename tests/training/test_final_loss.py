@@ -130,3 +130,15 @@ def test_read_returns_the_parameters_whose_loss_was_reported() -> None:
         result = ps.train("mlp", "builtin:digits/train", server=cluster.address, job_name="a", run=False, **settings)
         np.testing.assert_equal(ps.read(cluster.address, "a"), result.theta)
     assert result.cause == "validation"
+
+
+@pytest.mark.long
+def test_the_best_validation_is_that_of_the_returned_parameters_in_async() -> None:
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(200_000, 5))
+    y = x[:, 0] + rng.normal(size=len(x))
+    # The validation takes long enough for the other worker to push.
+    settings: dict[str, Any] = {"validation": (x, y), "mode": "async", "weighted": True, "epochs": 30, "workers": 2}
+    result = ps.train("linear_regression", (x[:80], y[:80]), run=False, **settings)
+    assert result.best is not None
+    assert result.best.loss == pytest.approx(np.mean((result.predict(x) - y) ** 2), rel=1e-5)

@@ -23,7 +23,7 @@ from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model, method_loader
-from paramserver.models.model import Model
+from paramserver.models.model import Model, has_custom_scores
 from paramserver.server.jobs.durability.continuation import continue_in
 from paramserver.server.resize import check_parts, resize
 from paramserver.snapshots.files import stored_jobs, stored_partitions
@@ -32,6 +32,7 @@ from paramserver.system.signals import CtrlC
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.tabular.linear_units import to_training_units
+from paramserver.tabular.readers.data_profile import visible_files
 from paramserver.tabular.saved_model import THETA_FILE
 from paramserver.tabular.training_data import TrainingData, encoding_of
 from paramserver.training.client import RunClient
@@ -41,7 +42,7 @@ from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.progress.callbacks import asks_to_stop
 from paramserver.training.progress.stderr import WithNotes
 from paramserver.training.results import learning_checks
-from paramserver.training.results.evaluate import HeldOutData, evaluate, scores_of_sites
+from paramserver.training.results.evaluate import HeldOutData, evaluate, score, scores_of_sites
 from paramserver.training.results.result import Result, read_result
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.training.settings.defaults import log_method
@@ -311,6 +312,7 @@ class TrainingAttempt:
                     "the model is trained, but there are no test scores. Use `evaluate` to get them once this is "
                     f"fixed: {str(error) or type(error).__name__}"
                 )
+        self._rescore_best(status, training_theta)
         if (data := self._result.data) is not None:
             notes += learning_checks.after_training(job, status, self._result.history, self._result.best, metrics)
             if job.data.sites and job.data.test and not metrics:
@@ -322,6 +324,24 @@ class TrainingAttempt:
             theta = model.whole_theta(theta, self._result.steps)
         trained = TrainedModel(self._model, job, encoding, theta)
         return replace(self._result, theta=trained.theta, metrics=metrics, model=trained)
+
+    def _rescore_best(self, status: Status, theta: dict[str, Array]) -> None:
+        """Make `best` true of the returned θ. Outside `sync`, θ moves on while a worker validates it."""
+        job = self._job
+        best = self._result.best
+        if best is None or job.train.mode == "sync" or job.data.sites:
+            return
+        files = visible_files(str(job.data.validation), self._access)
+        # Training pauses while large files are scored in parts, as it does with sites, so those scores are exact.
+        if files is not None and files.is_large and not has_custom_scores(self._model):
+            return
+        try:
+            rows = HeldOutData(job, status, self._access, self._model, "validation")
+            scores = score(self._model, rows.parameters_to_score(theta), rows, job.train.seed, with_loss=True)
+        except (ParamserverError, OSError, MemoryError) as error:
+            log.warning("the validation scores may be those of slightly older parameters than the result: %s", error)
+            return
+        self._update_result(best=best._replace(loss=scores.pop("loss"), metrics=scores))
 
     def _open_test(self, status: Status) -> HeldOutData | None:
         if self._test is None and self._job.data.test and not self._job.data.sites:
