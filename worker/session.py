@@ -200,7 +200,7 @@ class WorkerSession:
             others = [each for each in work.assignments if each.kind != pb.Assignment.KIND_GRADIENT]
             await Reporter(self.servers, exchange, computation, self.runner, stopwatch).answer(others, work.version)
         if not gradients:
-            # The final loss takes a turn for each shard, all with the same θ.
+            # The final loss is computed shard by shard with the same θ, so the server need not send θ again.
             is_final = any(each.kind == pb.Assignment.KIND_LOSS for each in work.assignments)
             pull = pb.PullWork(held=work.version if is_final else None, computing_s=stopwatch.seconds)
             await self.servers.send(pb.TrainRequest(pull=pull))

@@ -150,7 +150,7 @@ def test_one_epoch_learns_clicks_from_two_columns(optimizer: str) -> None:
     settings: dict[str, Any] = {"label": "y", "hash": ["user", "item"], "optimizer": optimizer, "workers": 0}
     result = ps.train("sparse_logistic_regression", rows[:5000], **settings)
     new = rows[5000:]
-    # A constant is 0.15 above the true chances.
+    # The log loss of a constant prediction is 0.15 above that of the true probabilities.
     assert log_loss(new.y, result.predict_proba(new)) < log_loss(new.y, chances[5000:]) + 0.04
 
 

@@ -39,7 +39,7 @@ def test_a_codec_halves_the_bytes_in_its_direction_and_changes_the_result(cluste
         expected = {key: size * (2 if key in wire else 4) * 30 for key in ("push", "pull")}
         # The worker sends the sum of its four shards.
         assert last.bytes_received == expected["push"]
-        # The final loss takes one more pull. If that is rounded, each of the four shards also fetches the exact θ.
+        # The final loss takes one more pull. If the codec rounds θ, each of the four shards also fetches the exact θ.
         assert last.bytes_sent == expected["pull"] + size * (2 + 4 * 4 if "pull" in wire else 4)
     del asked["wire"]
     control.train(asked)

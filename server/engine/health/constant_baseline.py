@@ -35,7 +35,8 @@ def explain_no_gain(job: Job, loss: float, sums: pb.ScoreSums) -> str:
         advice += ", and that the penalty is not too high"
     elif loss > (1 + CLEAR_RISE) * constant:
         # An untrained model can be far worse than a constant too, so this need not be an overshoot.
-        advice = f"if the loss was falling, train for longer, or raise {learning_rate_setting(job)}. If not, lower it"
+        advice = f"if the loss was falling, train for longer, or raise {learning_rate_setting(job)}"
+        advice += ". Otherwise, lower the rate"
     else:
         advice += f". If they can, train for longer, or change {learning_rate_setting(job)}"
     return (

@@ -29,7 +29,8 @@ def read(
     """Return the current parameters of a job, during training or after it.
 
     All values belong to one version of θ. To read repeatedly, or to get that version, use `Client.pull`.
-    After a job with validation data, this is the θ that `train` returns. With `rows`, it is always the latest θ.
+    Once a job with validation data is done or stopped, `read` returns the same θ as `train` and `Client.result`.
+    If you pass `rows`, it returns the latest values, as `Client.pull` does by default.
     A program's tensors come in the order of the `init` that created the job, followed by its tables.
     Warnings about the result, such as a divergence or a failure, are logged once.
 

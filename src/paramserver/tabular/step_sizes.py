@@ -118,7 +118,7 @@ def _narrow_rows_factor(use: str, optimizer: str, row_values: int) -> float:
     if not 0 < row_values < _CLICK_ROW_VALUES:
         return 1.0
     factor = math.sqrt(_CLICK_ROW_VALUES / row_values)
-    # Adam takes full steps on factors however small their gradients are, and the score has products of two of them.
+    # Adam takes full steps even on tiny gradients. The model multiplies pairs of embeddings, which squares the effect.
     return math.sqrt(factor) if use == "factorization_machine" and optimizer in ("adam", "adamw") else factor
 
 

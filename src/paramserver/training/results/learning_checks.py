@@ -133,7 +133,7 @@ def _may_memorise(job: Job, steps: int) -> bool:
 
 
 def missed_target(job: Job, status: Status) -> str:
-    """Warn if a job has stopped at its target, but its result is worse than its last steps."""
+    """Warn if a job has stopped at its target, but the loss of its result is clearly above the target."""
     if status.cause != "missed_target":
         return ""
     return (

@@ -48,8 +48,8 @@ class Result:
         status: `done`, or `stopped` if a client stopped the job. The file `result.json` can also say `failed` or
             `interrupted`.
         cause: a machine-readable cause: `steps`, `converged`, `stalled` (the search made little progress),
-            `target`, `missed_target` (the last steps reached it, but the result does not), `validation` (early
-            stopping), `time`, `request` (a client stopped it) or `interrupt` (Ctrl-C).
+            `target`, `missed_target` (the last steps reached `target_loss`, but the result misses it), `validation`
+            (early stopping), `time`, `request` (a client stopped it) or `interrupt` (Ctrl-C).
         reason: why the job ended, in one sentence.
         theta: the parameters by name, with the shapes of the model's `init`, in the job's dtype. If the job has
             validation data, those with the best validation score; `lbfgs` is an exception, see

@@ -326,7 +326,7 @@ class TrainingAttempt:
         return replace(self._result, theta=trained.theta, metrics=metrics, model=trained)
 
     def _rescore_best(self, status: Status, theta: dict[str, Array]) -> None:
-        """Make `best` true of the returned θ. Outside `sync`, θ moves on while a worker validates it."""
+        """Update `best` with the scores of the returned θ. Outside `sync`, θ can change during a validation."""
         job = self._job
         best = self._result.best
         if best is None or job.train.mode == "sync" or job.data.sites:
@@ -339,7 +339,7 @@ class TrainingAttempt:
             rows = HeldOutData(job, status, self._access, self._model, "validation")
             scores = score(self._model, rows.parameters_to_score(theta), rows, job.train.seed, with_loss=True)
         except (ParamserverError, OSError, MemoryError) as error:
-            log.warning("the validation scores may be those of slightly older parameters than the result: %s", error)
+            log.warning("could not validate the result, so its validation scores may come from an older θ: %s", error)
             return
         self._update_result(best=best._replace(loss=scores.pop("loss"), metrics=scores))
 

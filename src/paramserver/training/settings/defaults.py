@@ -84,7 +84,7 @@ def without_method_note() -> Iterator[None]:
 
 
 def profile_of(sections: Sections, access: Access) -> DataProfile:
-    """Return the profile of the data that the settings name. Only some defaults justify reading its rows."""
+    """Return the profile of the data that the settings name. Only some models need the rows to be counted."""
     use = sections["task"]["use"]
     needs_rows = use in DENSE_MODELS or solvers.memorises_ids(sections, use)
     return read_profile(sections["data"], access, needs_rows)
