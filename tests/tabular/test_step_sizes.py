@@ -164,10 +164,24 @@ def test_a_click_model_has_the_same_rate_for_a_table_and_its_file(choice: dict[s
     assert of_table.job.optimizer == of_file.job.optimizer
 
 
-def test_a_click_model_refuses_a_rate_that_was_meant_for_an_optimizer() -> None:
-    with pytest.raises(ps.JobError, match=r"far below the default of 1.*local_learning_rate=0\.01"):
-        train_clicks(clicks(100), learning_rate=0.01)
-    assert train_clicks(clicks(100), local_learning_rate=0.01).status == "done"
+def warns_of_low_rate(result: ps.Result) -> bool:
+    return any("far below the default of 1" in note for note in result.data.notes)
+
+
+def test_a_new_click_model_warns_of_a_rate_that_was_meant_for_an_optimizer() -> None:
+    rows = clicks(500)
+    usual = train_clicks(rows)
+    assert not warns_of_low_rate(usual)
+    assert warns_of_low_rate(train_clicks(rows, learning_rate=0.01))
+    assert not warns_of_low_rate(train_clicks(rows, learning_rate=0.01, optimizer="adam"))
+    assert not warns_of_low_rate(train_clicks(rows, learning_rate=0.01, start=usual))
+
+
+def test_a_low_rate_gets_no_warning_if_the_click_model_fits_the_data() -> None:
+    rows = pd.DataFrame({f"c{n}": [0, 1] * 1000 for n in range(8)}).assign(y=[0, 1] * 1000)
+    result = ps.train("sparse_logistic_regression", rows, label="y", hash=[*rows][:-1], learning_rate=0.2, workers=0)
+    assert log_loss(rows.y, result.predict_proba(rows)) < 0.05
+    assert not warns_of_low_rate(result)
 
 
 def test_a_click_model_refuses_a_target_for_the_losses_of_unlike_shards() -> None:

@@ -46,7 +46,7 @@ def test_earlier_table_rows_are_kept_and_new_rows_are_initialised_as_usual() -> 
     settings: dict[str, Any] = {"options": {"rank": 4, "drift": 0}, "batch_size": 10, "workers": 0}
     before = ps.train("factorization_machine", clicks(0), **settings)
     assert before.job.train.uses_local_steps
-    now = ps.train("factorization_machine", clicks(20), start=before, local_learning_rate=1e-9, **settings)
+    now = ps.train("factorization_machine", clicks(20), start=before, learning_rate=1e-9, **settings)
     assert now.theta["v.keys"].tolist() == [*range(50)]
     # This includes the optimizer state of each row, in the last columns.
     for rows, width in (("w.rows", 1), ("v.rows", 4)):

@@ -61,8 +61,6 @@ _FACTORIZATION_ONLINE = OnlineSection(epochs=20)
 #: The learning rate of a matrix factorization for one shard. With n shards, their changes are averaged, so the rate can
 #: be √n times as large.
 _FACTORIZATION_RATE = 0.07
-#: A rate for single examples is low if it is below this share of the default.
-LOW_RATE_SHARE = 0.25
 #: Examples per shard between two exchanges in local SGD. A larger number is faster, but each shard then learns
 #: longer without the updates of the others.
 _LOCAL_EXAMPLES = 25_000
@@ -376,18 +374,11 @@ def _choose_local_steps(sections: Sections, use: str) -> None:
     if not batch or not isinstance(rate, int | float) or not rate > 0:
         # Invalid values are reported when the job is created.
         return
-    default_rate = online_rate(use, shards)
     train.setdefault("local_steps", max(1, _LOCAL_EXAMPLES * shards // max(batch, shards)))
     train.setdefault("local_update", "difference")
     if train.get("local_learning_rate") is None:
-        if use in CLICK_MODELS and rate < LOW_RATE_SHARE * default_rate:
-            raise JobError(
-                f"learning_rate={rate:g} is far below the default of 1 for {use}, which chooses its own step sizes. "
-                "At this rate it would learn too little: leave out learning_rate, or name an optimizer, such as "
-                f'optimizer="adam". If you do want such short steps, set local_learning_rate={rate:g} instead'
-            )
         # The rate that the user has in mind is that of the examples. The server only averages the shards' changes.
-        train["local_learning_rate"] = optimizer.pop("learning_rate", default_rate)
+        train["local_learning_rate"] = optimizer.pop("learning_rate", online_rate(use, shards))
     optimizer.setdefault("name", "sgd")
     optimizer.setdefault("learning_rate", 1.0)
 

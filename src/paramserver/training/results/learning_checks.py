@@ -12,7 +12,7 @@ from paramserver.client.connection.updates import Point, Validation
 from paramserver.models.built_in import BUILT_IN
 from paramserver.server.engine.stopping import error_feedback_advice, learning_rate_setting
 from paramserver.tabular.recipes import CLICK_MODELS, LINEAR_MODELS
-from paramserver.tabular.solvers import LOW_RATE_SHARE, online_rate
+from paramserver.tabular.solvers import online_rate
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import how_to_set
 from paramserver.wire.job.schema import Job
@@ -30,6 +30,10 @@ MIN_STANDARD_ERRORS = 3
 MIN_CURVE_POINTS = 8
 #: A model needs about this many steps on batches before it starts to memorise rows.
 STEPS_TO_MEMORISE = 50
+#: A rate for single examples is low if it is below this share of the default.
+LOW_RATE_SHARE = 0.25
+#: A model has little left to learn if its loss is below this share of a constant's loss.
+SMALL_LOSS_SHARE = 0.1
 
 
 def after_training(
@@ -47,6 +51,7 @@ def after_training(
         *status.warnings,
         "" if has_diverged or has_learnt else loss_has_risen(job, status.stats, history),
         "" if status.warnings else still_falling(job, status, history),
+        low_click_rate(job, status),
         missed_target(job, status),
         worse_than_constant(job, best, test_scores),
         rows_removed(job, status),
@@ -128,8 +133,29 @@ def _may_memorise(job: Job, steps: int) -> bool:
     if job.online is None:
         return use not in BUILT_IN or steps >= STEPS_TO_MEMORISE
     # A matrix factorization that learns example by example memorises rows unless its rate is low.
+    return use in CLICK_MODELS or not _has_low_online_rate(job)
+
+
+def _has_low_online_rate(job: Job) -> bool:
     rate = job.train.local_learning_rate or math.inf
-    return use in CLICK_MODELS or rate >= LOW_RATE_SHARE * online_rate(use, job.data.shards)
+    return job.online is not None and rate < LOW_RATE_SHARE * online_rate(job.task.use, job.data.shards)
+
+
+def low_click_rate(job: Job, status: Status) -> str:
+    """Warn if a click model ends with a high loss at a low rate.
+
+    The curve cannot show this: a low rate also keeps the weights small, so the loss levels off too early.
+    """
+    if job.task.use not in CLICK_MODELS or not _has_low_online_rate(job):
+        return ""
+    # A warm start may take small steps on purpose.
+    if job.task.start or status.cause == "target" or status.loss < SMALL_LOSS_SHARE * status.constant_loss:
+        return ""
+    return (
+        f"{job.task.use} has probably not found the minimum: its loss is {status.loss:.3g}, and its learning rate of "
+        f"{job.train.local_learning_rate:g} is far below the default of 1. The model chooses its own step sizes. "
+        'Leave out the rate, or name an optimizer, such as optimizer="adam"'
+    )
 
 
 def missed_target(job: Job, status: Status) -> str:
