@@ -175,6 +175,7 @@ def test_a_new_click_model_warns_of_a_rate_that_was_meant_for_an_optimizer() -> 
     assert warns_of_low_rate(train_clicks(rows, learning_rate=0.01))
     assert not warns_of_low_rate(train_clicks(rows, learning_rate=0.01, optimizer="adam"))
     assert not warns_of_low_rate(train_clicks(rows, learning_rate=0.01, start=usual))
+    assert not warns_of_low_rate(train_clicks(rows, learning_rate=0.01, target_loss=10.0))
 
 
 def test_a_low_rate_gets_no_warning_if_the_click_model_fits_the_data() -> None:

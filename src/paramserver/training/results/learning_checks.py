@@ -144,17 +144,19 @@ def _has_low_online_rate(job: Job) -> bool:
 def low_click_rate(job: Job, status: Status) -> str:
     """Warn if a click model ends with a high loss at a low rate.
 
-    The curve cannot show this: a low rate also keeps the weights small, so the loss levels off too early.
+    A low rate keeps the weights small, so the loss levels off too early for `still_falling` to notice.
     """
     if job.task.use not in CLICK_MODELS or not _has_low_online_rate(job):
         return ""
-    # A warm start may take small steps on purpose.
-    if job.task.start or status.cause == "target" or status.loss < SMALL_LOSS_SHARE * status.constant_loss:
+    # A warm start may take small steps on purpose, and a stopped job can have a high loss at any rate.
+    if job.task.start or status.cause not in ("steps", "converged", "validation"):
+        return ""
+    if status.is_loss_recent or status.loss < SMALL_LOSS_SHARE * status.constant_loss:
         return ""
     return (
         f"{job.task.use} has probably not found the minimum: its loss is {status.loss:.3g}, and its learning rate of "
         f"{job.train.local_learning_rate:g} is far below the default of 1. The model chooses its own step sizes. "
-        'Leave out the rate, or name an optimizer, such as optimizer="adam"'
+        "To compare, train it without learning_rate and local_learning_rate"
     )
 
 
