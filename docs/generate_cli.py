@@ -9,7 +9,7 @@ from typing import Any
 
 import typer
 
-from paramserver.cli.app import GROUPS, app
+from paramserver.cli.app import GROUPS, create_app
 
 CLI_PAGE = Path(__file__).resolve().parent / "cli.md"
 _MARK = "<!-- commands -->\n"
@@ -17,7 +17,7 @@ _MARK = "<!-- commands -->\n"
 
 def cli_page() -> str:
     """Return the page, with new text after its mark."""
-    commands, described = typer.main.get_command(app).commands, {}
+    commands, described = typer.main.get_command(create_app()).commands, {}
     paragraphs = [CLI_PAGE.read_text(encoding="utf-8").partition(_MARK)[0] + _MARK.strip()]
     for heading, names in GROUPS.items():
         paragraphs.append(f"## {heading}")

@@ -12,7 +12,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from paramserver.models.loading.user_code import only_the_main_thread_starts
+from paramserver.models.loading.start_guard import only_the_main_thread_starts
 from paramserver.system.linux.malloc import keep_freed_memory
 from paramserver.system.signals import exit_now
 from paramserver.system.sockets import run

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.cli.app import app
+from paramserver.cli.app import COMMANDS, create_app
 from paramserver.cli.output import print_status
 from paramserver.client.connection.status import Status
 from paramserver.system.streams import tolerate_any_encoding
@@ -58,9 +58,8 @@ def test_only_characters_that_the_encoding_lacks_are_replaced(
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252", "cp437"])
 def test_every_help_can_be_printed(monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
     written = redirect(monkeypatch, encoding)
-    names = [each.name or each.callback.__name__ for each in app.registered_commands]
-    for name in sorted({*names, "key"}):
-        app([name, "--help"], prog_name="paramserver", standalone_mode=False)
+    for name in COMMANDS:
+        create_app()([name, "--help"], prog_name="paramserver", standalone_mode=False)
         assert f"paramserver {name}" in written.getvalue().decode(encoding)
     assert b"\\u" not in written.getvalue()
 

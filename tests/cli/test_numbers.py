@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from paramserver import Client, RequestError
-from paramserver.cli.app import app
+from paramserver.cli.app import create_app
 from paramserver.cli.output import print_json
 
 
@@ -33,7 +33,7 @@ def test_an_absurdly_large_number_is_refused_before_anything_starts(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "job.toml").write_text('[task]\nuse = "linear_regression"\n[data]\nsource = "builtin:diabetes"\n')
-    error = CliRunner().invoke(app, arguments).exception
+    error = CliRunner().invoke(create_app(), arguments).exception
     assert isinstance(error, RequestError)
     assert re.search(r"allowed are (up|1) to", str(error))
     assert [entry.name for entry in tmp_path.iterdir()] == ["job.toml"]

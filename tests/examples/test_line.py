@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.cli.app import app
+from paramserver.cli.app import create_app
 from tests.support.processes.cluster import Cluster, until
 
 ROOT = Path(__file__).parents[2]
@@ -79,7 +79,7 @@ def test_the_help_cuts_off_no_summary_and_gives_flags_no_type(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     for command in ([], ["train"]):
-        app([*command, "--help"], prog_name="paramserver", standalone_mode=False)
+        create_app()([*command, "--help"], prog_name="paramserver", standalone_mode=False)
     said = capsys.readouterr().out
     assert "--json " in said
     assert "<bool>" not in said

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.models.loading.error_text import describe_error, exception_to_log, redact_errors
-from paramserver.models.loading.user_code import only_the_main_thread_starts
+from paramserver.models.loading.start_guard import only_the_main_thread_starts
 from paramserver.system.linux.malloc import keep_freed_memory
 from paramserver.system.mapped_files import FileView
 from paramserver.system.processes import inherited_connection

@@ -11,7 +11,7 @@ from typing import Any, Literal, Unpack
 
 from paramserver.dashboard.process import check_can_show
 from paramserver.launch.local.cluster import LocalCluster, check_counts, check_transport
-from paramserver.models.loading.user_code import check_may_start
+from paramserver.models.loading.start_guard import check_may_start
 from paramserver.system.signals import exit_on_sigterm
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.system.temporary import remove_abandoned

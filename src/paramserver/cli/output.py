@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Any
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.progress.view import View, phase
 from paramserver.client.progress.words import format_count, name_of_loss, platform_text, scores_text
-from paramserver.training.results.result import Result
 from paramserver.wire.errors import ModelError
 from paramserver.wire.job.states import describe_rollback, name_of_end
 from paramserver.wire.security.printable import printable
 
 if TYPE_CHECKING:
     from rich.console import Console
+
+    from paramserver.training.results.result import Result
 
 #: A result shows the slopes of a linear regression with at most this many features.
 MAX_TERMS = 5

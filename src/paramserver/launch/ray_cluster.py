@@ -25,7 +25,7 @@ from paramserver.launch.ranks.leader import Leader
 from paramserver.launch.ranks.rank import Rank, describe
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import method_loader
-from paramserver.models.loading.user_code import check_may_start
+from paramserver.models.loading.start_guard import check_may_start
 from paramserver.server.resize import resize
 from paramserver.system.new_files import make_private
 from paramserver.system.temporary import TemporaryFolder

@@ -6,7 +6,8 @@ import pytest
 
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access, Trust
-from paramserver.models.loading.user_code import load_object, only_the_main_thread_starts
+from paramserver.models.loading.start_guard import only_the_main_thread_starts
+from paramserver.models.loading.user_code import load_object
 from paramserver.wire.errors import DataError, ModelError
 
 

@@ -15,7 +15,7 @@ from paramserver.lab.simulation import Duration, Moment, SimulatedWorker
 from paramserver.lab.trials.pool import run_on_all_cores
 from paramserver.lab.trials.runner import job_of
 from paramserver.lab.trials.trial import Target, Trial
-from paramserver.models.loading.user_code import check_may_start
+from paramserver.models.loading.start_guard import check_may_start
 from paramserver.training.progress.callbacks import notebook_progress
 from paramserver.training.settings.keywords import Settings
 from paramserver.training.settings.private_calls import refuse_repeats

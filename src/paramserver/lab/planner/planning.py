@@ -18,7 +18,7 @@ from paramserver.lab.trials.trial import Trial
 from paramserver.launch.local.cluster import check_counts
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
-from paramserver.models.loading.user_code import check_may_start
+from paramserver.models.loading.start_guard import check_may_start
 from paramserver.system.cores import usable_cores
 from paramserver.training.client import Client
 from paramserver.training.settings.defaults import complete

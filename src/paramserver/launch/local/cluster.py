@@ -11,7 +11,7 @@ from typing import Self
 from paramserver.client.connection.client import ControlClient
 from paramserver.launch.local.processes import START_TIMEOUT_S, wait_until
 from paramserver.launch.local.server_group import ServerGroup, ServerProcess
-from paramserver.models.loading.user_code import check_may_start
+from paramserver.models.loading.start_guard import check_may_start
 from paramserver.system.new_files import write_text
 from paramserver.system.supervisor import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.system.temporary import TemporaryFolder

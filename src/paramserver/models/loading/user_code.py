@@ -1,9 +1,4 @@
-"""Loads the user's code by name. A job only names code, and never contains any.
-
-A file may define a model and also call `train`. Loading this file for its model must not start another run, whose
-workers would load the file again. So `train` and the like call `check_may_start` first. If a file is being loaded, the
-check stops its execution, and the worker uses what the file has defined so far.
-"""
+"""Loads the user's code by name. A job only names code, and never contains any."""
 
 from __future__ import annotations
 
@@ -11,10 +6,7 @@ import hashlib
 import importlib
 import importlib.util
 import sys
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextlib import suppress
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
@@ -26,61 +18,10 @@ from paramserver.models.loading.error_text import describe_error
 from paramserver.models.loading.import_path import AsWritten, add_folder
 from paramserver.models.loading.imported_files import CodeFile, scan_imports
 from paramserver.models.loading.stale_modules import check_missing, check_modules, warn_of_hidden_modules
-from paramserver.system.signals import SignalGuard
+from paramserver.models.loading.start_guard import MAIN_GUARD_ADVICE, StrayCall, loading_file
 from paramserver.wire.errors import DataError, RequestError, did_you_mean
 from paramserver.wire.job.schema_errors import NAME_A_CLASS, NAME_ARRAYS
 from paramserver.wire.job.section import is_custom
-
-_MAIN_GUARD_ADVICE = 'put code that starts something under `if __name__ == "__main__":`'
-
-#: While one of the user's files is being loaded: the calls that were refused since then.
-_refused_calls: ContextVar[list[str]] = ContextVar("refused")
-#: Number of open `only_the_main_thread_starts` blocks.
-_main_thread_blocks = 0
-
-
-class _OnlyLoaded(SystemExit):
-    """Ends the execution of a file. `except Exception` does not catch it, and a thread ends silently."""
-
-
-class _StrayCall(RequestError):
-    """A thread that a loaded file has started wants to start something."""
-
-
-def check_may_start(call: str) -> None:
-    """Stop a file that is only being loaded from starting anything; `call` names the function, such as "train()".
-
-    Raises:
-        RequestError: if a thread started by such a file makes the call.
-    """
-    if (refused := _refused_calls.get(None)) is not None:
-        refused.append(call)
-        raise _OnlyLoaded(call)
-    if _main_thread_blocks and threading.current_thread() is not threading.main_thread():
-        raise _StrayCall(f"{call} was called by a file that was loaded for its model or data: {_MAIN_GUARD_ADVICE}")
-
-
-@contextmanager
-def only_the_main_thread_starts() -> Iterator[None]:
-    """Refuse calls from non-main threads in this block: in a worker, such calls can only come from a loaded file."""
-    global _main_thread_blocks
-    _main_thread_blocks += 1
-    try:
-        yield
-    finally:
-        _main_thread_blocks -= 1
-
-
-@contextmanager
-def _loading() -> Iterator[list[str]]:
-    """Mark a block that loads a file, which must not start anything. Yield the list of refused calls."""
-    token = _refused_calls.set([])
-    try:
-        # Without the guard, `sys.exit` in a signal handler would look as if the file itself had exited.
-        with SignalGuard().installed():
-            yield _refused_calls.get()
-    finally:
-        _refused_calls.reset(token)
 
 
 def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
@@ -158,14 +99,14 @@ def _load_file(
 
 def load_written(name: str, path: Path, error: type[RequestError]) -> Any:
     """Load an object that `session_objects.write` has written."""
-    with _loading() as refused:
+    with loading_file() as refused:
         try:
             return session_objects.read(path)
         except FileNotFoundError:
             raise error(f"{name!r}: no such file: {path}") from None
         except (Exception, SystemExit) as cause:
             if refused:
-                raise error(f"{name!r}: one of its modules calls {refused[0]}: {_MAIN_GUARD_ADVICE}") from None
+                raise error(f"{name!r}: one of its modules calls {refused[0]}: {MAIN_GUARD_ADVICE}") from None
             reason = describe_error(cause) if isinstance(cause, Exception) else "one of its modules ends the process"
             raise error(f"{name!r} cannot be loaded: {reason}") from cause
 
@@ -191,20 +132,20 @@ def _execute(name: str, origin: str, spec: ModuleSpec, attribute: str, error: ty
     """Execute a module. It may end early, if it has defined `attribute` by then."""
     assert spec.loader is not None
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
-    with _loading() as refused:
+    with loading_file() as refused:
         try:
             spec.loader.exec_module(module)
         except (Exception, SystemExit) as cause:
-            is_stopped = refused or isinstance(cause, SystemExit | _StrayCall)
+            is_stopped = refused or isinstance(cause, SystemExit | StrayCall)
             if is_stopped and hasattr(module, attribute):
                 return module
             del sys.modules[spec.name]
-            if isinstance(cause, _StrayCall):
+            if isinstance(cause, StrayCall):
                 raise error(f"{name!r}: {cause}") from None
             if is_stopped:
                 action = f"calls {refused[0]}" if refused else "ends the process"
                 raise error(
-                    f"{name!r}: {origin} {action} before it defines {attribute!r}: {_MAIN_GUARD_ADVICE}"
+                    f"{name!r}: {origin} {action} before it defines {attribute!r}: {MAIN_GUARD_ADVICE}"
                 ) from None
             raise error(f"{name!r}: importing {origin} failed: {describe_error(cause)}") from cause
     return module

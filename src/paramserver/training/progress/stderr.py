@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager, contextmanager
 
 from paramserver.client.connection.updates import Update
 from paramserver.client.progress.terminal import PlainLines, Progress
-from paramserver.tabular.training_data import TrainingData
 from paramserver.wire.progress import ProgressLines, observing
 from paramserver.wire.statistics.notes import START_NOTE_PREFIX
 
@@ -67,6 +66,9 @@ class WithNotes:
         """Show an update."""
         stats = update.status.stats
         if update.status.HasField("stats") and len(stats.notes) > self._note_count:
+            # Imported late, because it loads pyarrow, which most commands do not need.
+            from paramserver.tabular.training_data import TrainingData
+
             self._note_count = len(stats.notes)
             data = TrainingData.of(update.status)
             for line in (str(data), *map(_note_line, data.notes)):
