@@ -7,6 +7,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextvars import copy_context
 from typing import TypeVar
 
 from paramserver.system.linux.progress import Meter
@@ -93,9 +94,12 @@ class Heartbeats:
         if self._thread is None:
             self._thread = threading.Thread(target=self._run_thread, name="heartbeats", daemon=True)
             self._thread.start()
+        # The loop may not run between the steps of a turn, and the thread can miss steps that are short.
+        self._send_if_due()
         self._stream_lock.release()
         try:
-            return step()
+            # As in a thread, settings such as `np.seterr` must not outlast the step.
+            return copy_context().run(step)
         finally:
             self._stream_lock.acquire()
 
@@ -103,10 +107,13 @@ class Heartbeats:
         while not self._ended.wait(min(CHECK_INTERVAL_S, self._max_silence_s or CHECK_INTERVAL_S)):
             if self._stream_lock.acquire(blocking=False):
                 try:
-                    if self._is_due():
-                        self._stream.send_soon(pb.TrainRequest(heartbeat=pb.Heartbeat()))
+                    self._send_if_due()
                 finally:
                     self._stream_lock.release()
+
+    def _send_if_due(self) -> None:
+        if self._is_due():
+            self._stream.send_soon(pb.TrainRequest(heartbeat=pb.Heartbeat()))
 
     def _is_transferring(self) -> bool:
         is_quiet = time.monotonic() - self._stream.last_sent >= TRANSFER_HEARTBEAT_INTERVAL_S or self._is_due()
