@@ -179,6 +179,7 @@ def simulate(
     check_model(job, access)
     warn_of_idle_workers(job, len(simulated))
     with TrainingAttempt(job, None, access) as training, SimulatedClient(job, access, simulated, until) as client:
+        training.may_advise_shards = False
         return training.run(client, progress_function(progress))
 
 

@@ -1,0 +1,48 @@
+"""Tells the user when a PyTorch or JAX model would train faster with fewer shards.
+
+Each shard has its own forward and backward pass, with a fixed cost. The default number of shards does not follow the
+number of workers, because the result would then depend on it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from paramserver.client.connection.updates import Point
+from paramserver.client.progress.view import View
+from paramserver.wire.job.schema import Job
+
+#: If a step takes longer than this for each shard of a process, the fixed cost of a pass hardly matters.
+SHORT_PASS_S = 0.025
+#: Steps are timed for at least this long. A shorter job has little to gain.
+MIN_TIMED_S = 1.0
+
+
+def fewer_shards_advice(job: Job, view: View, history: Sequence[Point]) -> str:
+    """Return one line if a process computes several shards with short steps, or else an empty string."""
+    workers = view.status.workers
+    processes = sum(max(1, worker.processes) for worker in workers)
+    # While a worker is missing, the advice would name too few shards.
+    is_complete = not view.dead and all(worker.state == "ready" for worker in workers)
+    if not (is_complete and 0 < processes < job.data.shards and history and _shards_only_divide_batches(job)):
+        return ""
+    # Leave out the first step, which may include reading and compiling.
+    seconds = history[-1].seconds - history[0].seconds
+    steps = history[-1].step - history[0].step
+    passes = math.ceil(job.data.shards / processes)
+    if not MIN_TIMED_S <= seconds < steps * passes * SHORT_PASS_S:
+        return ""
+    return (
+        f"a process runs the model {passes} times in each step, once per shard; with such short steps, a new run with "
+        f"shards={processes} is faster, but its result differs slightly"
+    )
+
+
+def _shards_only_divide_batches(job: Job) -> bool:
+    """Return whether another number of shards would leave the method and the size of an update as they are."""
+    train = job.train
+    if job.data.sites or job.privacy is not None or job.data.batch_of != "step":
+        return False
+    has_plain_rounds = train.mode == "sync" and not train.backup_workers and not train.uses_local_steps
+    return has_plain_rounds and train.reduce == "mean" and not train.is_robust and not train.refuse_norm
