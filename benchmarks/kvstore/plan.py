@@ -108,7 +108,7 @@ def _latency(quick: bool) -> Iterator[Comparison]:
 
 def _workers(quick: bool) -> Iterator[Comparison]:
     for workers, mode in [(16, "sync")] if quick else product((2, 16, 64), ("sync", "async")):
-        yield Comparison(Setup("workers", 1000, mode, workers=workers), [Load(192 // workers)], ["tcp", "enc", "unary"])
+        yield Comparison(Setup("workers", 1000, mode, workers=workers), [Load(200)], ["tcp", "enc", "unary"])
 
 
 def _short(number: int) -> str:

@@ -1,0 +1,136 @@
+"""Times a step of two workers and of one plain loop, with the same model and the same batch size.
+
+Times are elapsed, and leave out start-up. The ways take turns, each in new processes. Everything takes about 20
+minutes, and needs two idle cores.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import textwrap
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+from benchmarks import page
+from paramserver.system.temporary import TemporaryFolder
+
+_LAUNCH = ["-m", "paramserver.cli", "launch", "--processes", "2"]
+#: Python's arguments before the file, for the ways that need any.
+_LAUNCHERS = {"program": [*_LAUNCH, "--program"], "script": _LAUNCH}
+_THREAD_VARIABLES = "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"
+
+
+class Comparison(NamedTuple):
+    """A plain loop, and the ways to train the same model on two processes. `file` has the code of all."""
+
+    file: str
+    model: str
+    plain: str
+    #: The title of each way.
+    ways: dict[str, str]
+    #: The number of steps for each batch size, so that a run takes a few seconds.
+    steps: dict[int, int]
+
+
+COMPARISONS = {
+    "program": Comparison(
+        "numpy_loops.py", "perceptron", "plain", {"program": "program"}, {64: 1500, 256: 600, 1024: 200, 4096: 60}
+    ),
+    "module": Comparison(
+        "torch_loops.py",
+        "perceptron",
+        "tensors",
+        {"module": "module", "two-shards": "module, `shards=2`"},
+        {128: 500, 1024: 200, 4096: 60},
+    ),
+    "script": Comparison(
+        "torch_loops.py", "perceptron", "loader", {"script": "script"}, {128: 500, 1024: 150, 4096: 40}
+    ),
+    "transformer": Comparison(
+        "torch_loops.py",
+        "transformer",
+        "loader",
+        {"script": "script, transformer", "ddp": "the same with DDP", "no-exchange": "the same without any exchange"},
+        {32: 80},
+    ),
+}
+
+
+def step_s(comparison: Comparison, way: str, batch_size: int, threads: int = 1) -> float:
+    """Train once, and return the mean seconds of a step.
+
+    Raises:
+        RuntimeError: with its output, if a process fails.
+    """
+    arguments = [comparison.file, way, comparison.model, str(batch_size), str(comparison.steps[batch_size])]
+    variables = os.environ | dict.fromkeys(_THREAD_VARIABLES, str(threads)) | {"GLOO_SOCKET_IFNAME": "lo"}
+    with TemporaryFolder() as folder, ExitStack() as stack:
+        shutil.copy(Path(__file__).with_name(comparison.file), folder)
+        command = [sys.executable, *_LAUNCHERS.get(way, []), *arguments, str(folder / "seconds")]
+        log = stack.enter_context((folder / "log").open("ab"))
+        processes = []
+        for rank in range(2 if way in ("ddp", "no-exchange") else 1):
+            variables["DDP_RANK"] = str(rank)
+            process = subprocess.Popen(command, cwd=folder, env=variables, stdout=log, stderr=log)
+            processes.append(stack.enter_context(process))
+            stack.callback(process.terminate)
+        if any(process.wait() for process in processes):
+            raise RuntimeError(f"{' '.join(arguments)} has failed:\n{(folder / 'log').read_text(encoding='utf-8')}")
+        seconds = max(map(float, (folder / "seconds").read_text(encoding="utf-8").split()))
+    print(*arguments, f"with {threads} thread(s): {1000 * seconds:.2f} ms", file=sys.stderr)
+    return seconds
+
+
+def compare(comparison: Comparison, batch_size: int, runs: int) -> list[list[str]]:
+    """Return a row of the table for each way."""
+    one_thread = []
+    two_threads = []
+    by_way: dict[str, list[float]] = {way: [] for way in comparison.ways}
+    for _ in range(runs):
+        one_thread.append(step_s(comparison, comparison.plain, batch_size))
+        for way, seconds in by_way.items():
+            seconds.append(step_s(comparison, way, batch_size))
+        two_threads.append(step_s(comparison, comparison.plain, batch_size, threads=2))
+    rows = []
+    for way, seconds in by_way.items():
+        times = [page.number(1000 * median(each)) for each in (one_thread, two_threads, seconds)]
+        ratios = [_ratio(seconds, plain) for plain in (one_thread, two_threads)]
+        rows.append([comparison.ways[way], f"{batch_size:,}", *times, *ratios])
+    return rows
+
+
+def _ratio(ours: Sequence[float], plain: Sequence[float]) -> str:
+    ratios = [a / b for a, b in zip(ours, plain, strict=True)]
+    return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+
+
+def main() -> None:
+    """Measure and print the table."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.plain_loop", description=__doc__)
+    selection = parser.add_mutually_exclusive_group()
+    selection.add_argument("--only", nargs="+", choices=COMPARISONS, default=[*COMPARISONS], help="measure only these")
+    selection.add_argument("--write", action="store_true", help="put the table into docs/performance.md")
+    parser.add_argument("--runs", type=page.count, default=3, help="runs of each way (default: %(default)s)")
+    options = parser.parse_args()
+    environment = page.environment()
+    rows = []
+    for name in options.only:
+        for batch_size in COMPARISONS[name].steps:
+            rows += compare(COMPARISONS[name], batch_size, options.runs)
+    times = "loop, 1 thread, ms", "loop, 2 threads, ms", "2 workers, ms"
+    head = ["training", "batch", *times, "workers / 1 thread", "workers / 2 threads"]
+    lines = [*page.table(head, rows), "", *textwrap.wrap(environment, 120)]
+    print(*lines, sep="\n")
+    if options.write:
+        page.write_between(page.ROOT / "docs/performance.md", "plain loop", lines)
+
+
+if __name__ == "__main__":
+    main()
