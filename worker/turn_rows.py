@@ -42,7 +42,7 @@ class TurnRows:
         self._keys: dict[int, dict[str, DistinctKeys]] = {}
         self._rows: dict[int, dict[str, Array]] = {}
 
-    async def take(
+    async def pull(
         self, assignments: Sequence[pb.Assignment], later: Sequence[pb.Assignment]
     ) -> list[tuple[dict[str, Array], dict[str, DistinctKeys]]]:
         """Return, for each assignment, θ with the rows that its batch needs, and the keys of those rows.
@@ -58,12 +58,12 @@ class TurnRows:
         inputs = []
         for index, assignment in enumerate(assignments):
             if assignment.shard not in self._rows:
-                await self._pull(*upcoming[index : index + self._shards_per_pull])
+                await self._pull_together(*upcoming[index : index + self._shards_per_pull])
             keys = self._keys.pop(assignment.shard)
             inputs.append((self._exchange.with_rows(keys, self._rows.pop(assignment.shard)), keys))
         return inputs
 
-    async def _pull(self, first: pb.Assignment, *others: pb.Assignment) -> None:
+    async def _pull_together(self, first: pb.Assignment, *others: pb.Assignment) -> None:
         """Pull the rows of `first`, and those of as many others as fit in `MAX_SHARED_BYTES`."""
         shards = [first.shard]
         for assignment in others:

@@ -19,13 +19,17 @@ SHORT_PASS_S = 0.025
 MIN_TIMED_S = 1.0
 
 
-def fewer_shards_advice(job: Job, view: View, history: Sequence[Point]) -> str:
-    """Return one line if a process computes several shards with short steps, or else an empty string."""
+def count_processes(view: View) -> int:
+    """Return the computing processes of a job's workers; 0 while one is missing, because the count would be too low."""
     workers = view.status.workers
-    processes = sum(max(1, worker.processes) for worker in workers)
-    # While a worker is missing, the advice would name too few shards.
-    is_complete = not view.dead and all(worker.state == "ready" for worker in workers)
-    if not (is_complete and 0 < processes < job.data.shards and history and _shards_only_divide_batches(job)):
+    if view.dead or any(worker.state != "ready" for worker in workers):
+        return 0
+    return sum(max(1, worker.processes) for worker in workers)
+
+
+def fewer_shards_advice(job: Job, processes: int, history: Sequence[Point]) -> str:
+    """Return one line if a process computes several shards with short steps, or else an empty string."""
+    if not (0 < processes < job.data.shards and history and _shards_only_divide_batches(job)):
         return ""
     # Leave out the first step, which may include reading and compiling.
     seconds = history[-1].seconds - history[0].seconds
