@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import os
 import signal
 import sys
@@ -15,8 +16,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings, strategies
 
 from paramserver.models.loading import import_path, stale_modules
+from paramserver.training.progress import shard_advice
 from paramserver.wire.logs import quiet_grpc
 from paramserver.wire.security.keys import KEY_VARIABLE, _keys_by_server, new_key, use_key_for
+from paramserver.wire.tensors import kernels
 from paramserver.wire.transport.address import SERVER_VARIABLE
 
 if TYPE_CHECKING:
@@ -97,6 +100,13 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 def _own_cache(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Keep the projects that workers unpack out of the user's home folder."""
     os.environ["XDG_CACHE_HOME"] = str(tmp_path_factory.mktemp("cache"))
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _no_notes_on_speed() -> None:
+    """Turn off two log lines that depend on the machine's load and on numba's cache. They have their own tests."""
+    shard_advice.MIN_TIMED_S = math.inf
+    kernels.log.disabled = True
 
 
 @pytest.fixture

@@ -14,11 +14,22 @@ from benchmarks.deep_fm import beyond_memory
 from benchmarks.kvstore.__main__ import measure
 from benchmarks.kvstore.plan import Comparison, Load, Setup
 from benchmarks.machines import Unavailable
+from benchmarks.plain_loop.__main__ import COMPARISONS, compare
 
 pytestmark = pytest.mark.long
 
 pytest.importorskip("sklearn")
 pytest.importorskip("matplotlib")
+
+
+@pytest.mark.parametrize("name", ["program", "module", "transformer"])
+def test_workers_are_timed_beside_a_plain_loop(name: str) -> None:
+    if name != "program":
+        pytest.importorskip("torch")
+    comparison = COMPARISONS[name]._replace(steps={8: 10})
+    rows = compare(comparison, batch_size=8, runs=1)
+    assert len(rows) == len(comparison.ways)
+    assert all(float(cell.replace(",", "")) > 0 for row in rows for cell in row[2:5])
 
 
 def test_rounds_are_timed(capsys: pytest.CaptureFixture[str]) -> None:

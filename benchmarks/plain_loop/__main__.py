@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import random
 import shutil
 import subprocess
 import sys
@@ -41,7 +42,7 @@ class Comparison(NamedTuple):
 
 COMPARISONS = {
     "program": Comparison(
-        "numpy_loops.py", "perceptron", "plain", {"program": "program"}, {64: 1500, 256: 600, 1024: 200, 4096: 60}
+        "numpy_loops.py", "perceptron", "plain", {"program": "program"}, {256: 600, 1024: 200, 4096: 60}
     ),
     "module": Comparison(
         "torch_loops.py",
@@ -90,16 +91,16 @@ def step_s(comparison: Comparison, way: str, batch_size: int, threads: int = 1) 
 
 def compare(comparison: Comparison, batch_size: int, runs: int) -> list[list[str]]:
     """Return a row of the table for each way."""
-    one_thread = []
-    two_threads = []
-    by_way: dict[str, list[float]] = {way: [] for way in comparison.ways}
-    for _ in range(runs):
-        one_thread.append(step_s(comparison, comparison.plain, batch_size))
-        for way, seconds in by_way.items():
-            seconds.append(step_s(comparison, way, batch_size))
-        two_threads.append(step_s(comparison, comparison.plain, batch_size, threads=2))
+    variants = [(comparison.plain, 1), (comparison.plain, 2), *((way, 1) for way in comparison.ways)]
+    measured: dict[tuple[str, int], list[float]] = {each: [] for each in variants}
+    for run in range(runs):
+        # Vary the order, so that no way always follows the same one.
+        for way, threads in random.Random(run).sample(variants, len(variants)):
+            measured[way, threads].append(step_s(comparison, way, batch_size, threads))
+    one_thread = measured.pop((comparison.plain, 1))
+    two_threads = measured.pop((comparison.plain, 2))
     rows = []
-    for way, seconds in by_way.items():
+    for (way, _), seconds in measured.items():
         times = [page.number(1000 * median(each)) for each in (one_thread, two_threads, seconds)]
         ratios = [_ratio(seconds, plain) for plain in (one_thread, two_threads)]
         rows.append([comparison.ways[way], f"{batch_size:,}", *times, *ratios])

@@ -2,47 +2,80 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
-from tests.support.processes.cluster import Cluster
+from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 
 MODEL = """
 import threading, time
 import numpy as np
+from paramserver import Table
 
 class Model:
-    steps = 0
-    has_slept = False
+    def __init__(self, slow_method, seconds):
+        self.slow_method, self.seconds, self.calls = slow_method, seconds, 0
+
+    def tables(self):
+        return {"v": Table(1)}
 
     def init(self, rng, batch):
         return {"w": np.zeros(2)}
 
+    def keys(self, batch):
+        self.sleep("keys")
+        return {"v": np.arange(8)}
+
     def loss_and_grad(self, params, batch):
-        self.steps += 1
+        self.sleep("loss_and_grad")
+        return 1.0, {name: np.ones_like(values) for name, values in params.items()}
+
+    def sleep(self, method):
+        time.sleep(0.002)
+        self.calls += 1
         # On a busy machine, a step may take so long that the next one is computed in another thread.
-        if self.steps >= 50 and not self.has_slept and threading.current_thread() is threading.main_thread():
-            self.has_slept = True
+        if self.calls >= 50 and method == self.slow_method and threading.current_thread() is threading.main_thread():
+            self.slow_method = None
             open("slept", "w").close()
-            time.sleep(3)
-        return 1.0, {"w": np.ones(2, np.float32)}
+            time.sleep(self.seconds)
 """
 
 
-@pytest.mark.long
-def test_a_long_step_after_short_ones_keeps_its_lease(cluster: Cluster) -> None:
+def job_with_long_step(cluster: Cluster, method: str, seconds: float) -> dict[str, Any]:
     (cluster.folder / "model.py").write_text(MODEL)
-    control = cluster.server()
-    cluster.workers(control, "w")
-    job = {
-        "task": {"use": "model.py:Model"},
-        "data": {"source": "builtin:linear", "shards": 1},
-        "train": {"steps": 500},
+    return {
+        "task": {"use": "model.py:Model", "options": {"slow_method": method, "seconds": seconds}},
+        "data": {"source": "builtin:linear", "shards": 2},
+        "train": {"steps": 100},
         # The server drops a worker that is silent for two seconds.
         "server": {"lease_s": 2.0},
     }
-    control.submit(job)
-    *_, status = control.watch()
+
+
+@pytest.mark.parametrize(
+    ("method", "seconds"),
+    [pytest.param("keys", 3, marks=pytest.mark.ci), pytest.param("loss_and_grad", 60, marks=pytest.mark.long)],
+)
+def test_a_long_step_after_short_ones_keeps_its_lease(cluster: Cluster, method: str, seconds: float) -> None:
+    control = cluster.server()
+    cluster.workers(control, "w")
+    control.submit(job_with_long_step(cluster, method, seconds))
+    until(lambda: not control.running(), "the end of the job", seconds + DEADLINE_S)
+    status = control.finish()
     assert status.state == "done", status.reason
     assert (cluster.folder / "slept").exists(), "no step was computed in the event loop"
     assert not status.rejected
-    assert [(shard.worker, shard.term) for shard in status.shards] == [("w", 1)]
+    # Every lease gets the next term, so these are still the first two.
+    assert [(shard.worker, shard.term) for shard in status.shards] == [("w", 1), ("w", 2)]
+
+
+@pytest.mark.long
+def test_a_worker_can_be_stopped_during_such_a_step(cluster: Cluster) -> None:
+    control = cluster.server()
+    [worker] = cluster.workers(control, "w")
+    control.submit(job_with_long_step(cluster, "loss_and_grad", 3600))
+    until((cluster.folder / "slept").exists, "the long step")
+    worker.terminate()
+    assert worker.wait(DEADLINE_S) == 0
+    control.when(lambda status: not status.workers)

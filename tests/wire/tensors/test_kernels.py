@@ -36,7 +36,10 @@ def test_a_loop_is_compiled_once_and_again_if_the_cache_is_damaged(tmp_path: Pat
 
     def run(*arguments: str) -> str:
         environment = {**os.environ, "NUMBA_CACHE_DIR": str(kept)}
-        return subprocess.check_output([sys.executable, *arguments], env=environment, text=True).strip()
+        done = subprocess.run([sys.executable, *arguments], env=environment, text=True, capture_output=True, check=True)
+        is_from_cache = done.stdout.endswith("1\n")
+        assert done.stderr.count("compiling") == (0 if is_from_cache else 1)
+        return done.stdout.strip()
 
     assert run(str(script)) == "4.0 0"
     assert run(str(script)) == "4.0 1"

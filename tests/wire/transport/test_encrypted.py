@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import socket
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -13,6 +15,7 @@ from hypothesis import strategies as st
 from paramserver.system.memory import used_bytes
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.transport import encrypted
+from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.encrypted import EncryptedConnection
 
 SECRET = bytes(range(32))
@@ -108,6 +111,39 @@ def test_connections_with_unfinished_records_do_not_mix_them_up() -> None:
 def test_data_larger_than_the_socket_buffer_arrives(ends: tuple[socket.socket, socket.socket]) -> None:
     data = bytes(range(256)) * 20_000
     assert carried(sealing(ends[0], False), sealing(ends[1], True), [b"head", data], 1 << 20) == b"head" + data
+
+
+def read_once(end: socket.socket) -> tuple[list[object], int]:
+    """Give a channel one read event. Return its messages and errors, and the number of its system calls."""
+    events: list[object] = []
+    connection = sealing(end, True)
+    connection.socket = counted = Mock(wraps=end)
+
+    async def read() -> None:
+        with contextlib.closing(DataChannel(connection, events.append, lambda: None, events.append)) as channel:
+            channel.read()
+
+    asyncio.run(read())
+    return events, counted.recv_into.call_count
+
+
+@pytest.mark.parametrize(("count", "calls"), [(1, 1), (10, 1), (20, 2)])
+def test_small_records_share_a_system_call_and_none_is_left_behind(
+    ends: tuple[socket.socket, socket.socket], count: int, calls: int
+) -> None:
+    messages = [bytes([number]) * 2000 for number in range(count)]
+    sender = sealing(ends[0], False)
+    for message in messages:
+        sender.write([len(message).to_bytes(4, "little"), message])
+    assert read_once(ends[1]) == (messages, calls)
+
+
+def test_a_wrong_length_behind_a_record_is_refused_at_once(ends: tuple[socket.socket, socket.socket]) -> None:
+    sealing(ends[0], False).write([b"\x01\0\0\0a"])
+    ends[0].send(b"\xff" * 4)
+    (message, error), _ = read_once(ends[1])
+    assert message == b"a"
+    assert isinstance(error, Unreachable)
 
 
 def test_an_eavesdropper_does_not_see_the_data(ends: tuple[socket.socket, socket.socket]) -> None:
