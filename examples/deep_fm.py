@@ -93,7 +93,7 @@ def main():
         learning_rate=0.1,
         epochs=3,
         batch_size=1024,
-        # One shard for each process is fastest. With a fixed number, any number of workers gives the same result.
+        # One shard per process is fastest, but the result then depends on --workers. Use a constant to avoid that.
         shards=max(1, options.workers),
         workers=options.workers,
         servers=options.servers,

@@ -94,7 +94,7 @@ class Heartbeats:
         if self._thread is None:
             self._thread = threading.Thread(target=self._run_thread, name="heartbeats", daemon=True)
             self._thread.start()
-        # The loop may not run between the steps of a turn, and the thread can miss steps that are short.
+        # Send here too: the event loop might not run between steps, and the thread can sleep through short ones.
         self._send_if_due()
         self._stream_lock.release()
         try:

@@ -14,7 +14,7 @@ from paramserver.worker.runner import Runner, Stopwatch
 #: Shards share a request only if their keys and rows fit in this many bytes. This bounds the rows that wait in memory
 #: for their step. With more keys, merging them would also cost more time than another request.
 MAX_SHARED_BYTES = 1 << 19
-#: The batches of these shards wait in memory too, and their size is unknown.
+#: Limits the number of batches held in memory, whose size in bytes is unknown.
 MAX_SHARDS_PER_PULL = 4
 
 

@@ -1,6 +1,6 @@
 """Times a step of two workers and of one plain loop, with the same model and the same batch size.
 
-Times are elapsed, and leave out start-up. The ways take turns, each in new processes. Everything takes about 20
+Times are elapsed, and leave out start-up. The variants alternate, each in new processes. Everything takes about 20
 minutes, and needs two idle cores.
 """
 
@@ -118,7 +118,7 @@ def main() -> None:
     selection = parser.add_mutually_exclusive_group()
     selection.add_argument("--only", nargs="+", choices=COMPARISONS, default=[*COMPARISONS], help="measure only these")
     selection.add_argument("--write", action="store_true", help="put the table into docs/performance.md")
-    parser.add_argument("--runs", type=page.count, default=3, help="runs of each way (default: %(default)s)")
+    parser.add_argument("--runs", type=page.count, default=3, help="runs of each variant (default: %(default)s)")
     options = parser.parse_args()
     environment = page.environment()
     rows = []

@@ -121,7 +121,7 @@ def main() -> None:
     with Path(name).open("a", encoding="utf-8") as file:
         print(np.diff(times[len(times) // 5 :]).mean(), file=file)
     if way in ("ddp", "no-exchange"):
-        # An ordinary end aborts now and then, because a thread of PyTorch still runs.
+        # A normal exit sometimes crashes, because a thread of PyTorch is still running.
         os._exit(0)
 
 

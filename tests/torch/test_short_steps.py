@@ -83,4 +83,4 @@ def test_fewer_shards_are_advised_once_if_they_only_change_the_speed(
         ps.train(torch.nn.Linear(2, 1), (torch.randn(512, 2), torch.randn(512, 1)), loss=torch.nn.MSELoss(), **settings)
     lines = [line for line in caplog.messages if "is faster" in line]
     assert len(lines) == bool(advised)
-    assert all(f"shards={advised} " in line and "differs slightly" in line for line in lines)
+    assert all(f"shards={advised} " in line and "changes the result slightly" in line for line in lines)

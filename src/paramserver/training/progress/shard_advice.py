@@ -1,7 +1,7 @@
 """Tells the user when a PyTorch or JAX model would train faster with fewer shards.
 
-Each shard has its own forward and backward pass, with a fixed cost. The default number of shards does not follow the
-number of workers, because the result would then depend on it.
+Each shard has its own forward and backward pass, with a fixed cost. The default number of shards is the same for any
+number of workers, so that the result is the same too.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from paramserver.client.connection.updates import Point
 from paramserver.client.progress.view import View
 from paramserver.wire.job.schema import Job
 
-#: If a step takes longer than this for each shard of a process, the fixed cost of a pass hardly matters.
+#: If one shard's pass takes longer than this, its fixed cost hardly matters.
 SHORT_PASS_S = 0.025
 #: Steps are timed for at least this long. A shorter job has little to gain.
 MIN_TIMED_S = 1.0
@@ -38,8 +38,8 @@ def fewer_shards_advice(job: Job, processes: int, history: Sequence[Point]) -> s
     if not MIN_TIMED_S <= seconds < steps * passes * SHORT_PASS_S:
         return ""
     return (
-        f"a process runs the model {passes} times in each step, once per shard; with such short steps, a new run with "
-        f"shards={processes} is faster, but its result differs slightly"
+        f"shards={processes} is faster for this model, because a process now runs it {passes} times in each short "
+        "step. The setting (data.shards in a job file) changes the result slightly, so it applies only to a new run"
     )
 
 
