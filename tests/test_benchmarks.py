@@ -14,7 +14,7 @@ from benchmarks.deep_fm import beyond_memory
 from benchmarks.kvstore.__main__ import measure
 from benchmarks.kvstore.plan import Comparison, Load, Setup
 from benchmarks.machines import Unavailable
-from benchmarks.plain_loop.__main__ import COMPARISONS, compare
+from benchmarks.plain_loop.__main__ import COMPARISONS, compare, step_s
 
 pytestmark = pytest.mark.long
 
@@ -22,14 +22,15 @@ pytest.importorskip("sklearn")
 pytest.importorskip("matplotlib")
 
 
-@pytest.mark.parametrize("name", ["program", "module", "transformer"])
-def test_workers_are_timed_beside_a_plain_loop(name: str) -> None:
-    if name != "program":
-        pytest.importorskip("torch")
-    comparison = COMPARISONS[name]._replace(steps={8: 10})
-    rows = compare(comparison, batch_size=8, runs=1)
-    assert len(rows) == len(comparison.ways)
-    assert all(float(cell.replace(",", "")) > 0 for row in rows for cell in row[2:5])
+def test_a_program_is_timed_beside_a_plain_loop() -> None:
+    [row] = compare(COMPARISONS["program"]._replace(steps={8: 10}), batch_size=8, runs=1)
+    assert all(float(cell.replace(",", "")) > 0 for cell in row[2:5])
+
+
+@pytest.mark.parametrize("way", ["tensors", "module", "two-shards", "loader", "script", "ddp", "no-exchange"])
+def test_each_way_to_train_with_pytorch_is_timed(way: str) -> None:
+    pytest.importorskip("torch")
+    assert step_s(COMPARISONS["transformer"]._replace(steps={8: 10}), way, batch_size=8) > 0
 
 
 def test_rounds_are_timed(capsys: pytest.CaptureFixture[str]) -> None:

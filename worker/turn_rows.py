@@ -37,7 +37,8 @@ class TurnRows:
         self._computation = computation
         self._runner = runner
         self._stopwatch = stopwatch
-        self._shards_per_pull = MAX_SHARDS_PER_PULL if are_constant else 1
+        # With several computing processes, a later shard has no process yet that could find its keys.
+        self._shards_per_pull = MAX_SHARDS_PER_PULL if are_constant and not runner.has_children else 1
         #: By shard and table. A shard that has rows also has keys.
         self._keys: dict[int, dict[str, DistinctKeys]] = {}
         self._rows: dict[int, dict[str, Array]] = {}
@@ -53,8 +54,7 @@ class TurnRows:
             WorkAbandoned: if the step is obsolete.
         """
         await self._find_keys(assignments)
-        # Only the process that computes a shard can find its keys, and later shards have no process yet.
-        upcoming = [*assignments, *(() if self._runner.has_children else later[: self._shards_per_pull])]
+        upcoming = [*assignments, *later[: self._shards_per_pull]]
         inputs = []
         for index, assignment in enumerate(assignments):
             if assignment.shard not in self._rows:
@@ -67,6 +67,8 @@ class TurnRows:
         """Pull the rows of `first`, and those of as many others as fit in `MAX_SHARED_BYTES`."""
         shards = [first.shard]
         for assignment in others:
+            if not all(map(self._computation.has_independent_steps, (first.shard, assignment.shard))):
+                break
             # Batches are about equally large, so do not read one that is unlikely to fit.
             if self._bytes_of([*shards, first.shard]) > MAX_SHARED_BYTES:
                 break

@@ -14,7 +14,7 @@ import paramserver as ps  # noqa: E402
 from paramserver.training.progress import shard_advice  # noqa: E402
 
 PROJECT = """
-import sqlite3, sys, torch
+import sqlite3, sys, threading, time, torch
 from paramserver.torch import Model
 
 class Rows(torch.utils.data.Dataset):
@@ -43,6 +43,29 @@ class Flushing(torch.nn.Linear):
         assert (sys.float_info.min / 2 == 0) == self.is_flushing
         return super().forward(x)
 
+class Autocasting(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(1, 1)
+        torch.autocast("cpu", cache_enabled=False).__enter__()
+        self.thread = threading.get_ident()
+
+    def forward(self, x):
+        assert threading.get_ident() == self.thread
+        return super().forward(x).float()
+
+class Sleeping(torch.nn.Linear):
+    def forward(self, x):
+        time.sleep(0.002)
+        if threading.current_thread() is threading.main_thread():
+            open(__file__ + ".in-loop", "w").close()
+        return super().forward(x)
+
+def autocasting():
+    return Model(Autocasting, torch.nn.MSELoss())
+
+def sleeping():
+    return Model(lambda: Sleeping(1, 1), torch.nn.MSELoss())
+
 def line():
     return Model(lambda: torch.nn.Linear(1, 1), torch.nn.MSELoss())
 
@@ -51,12 +74,24 @@ def flushing():
 """
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("model", "data"), [("line", "from_database"), ("flushing", "tensors")])
-def test_code_that_depends_on_its_thread_stays_in_it(tmp_path: Path, model: str, data: str) -> None:
-    (tmp_path / "net.py").write_text(PROJECT, encoding="utf-8")
+def train_on_a_worker(folder: Path, model: str, data: str) -> ps.Result:
+    (folder / "net.py").write_text(PROJECT, encoding="utf-8")
     job = ps.Job.from_dict({"task": {"use": f"net.py:{model}"}, "data": {"source": f"net.py:{data}"}})
-    assert ps.train(job, base=tmp_path, workers=1, batch_size=8, steps=100).steps == 100
+    return ps.train(job, base=folder, workers=1, batch_size=8, steps=100)
+
+
+@pytest.mark.long
+def test_steps_of_a_few_milliseconds_run_in_the_event_loop(tmp_path: Path) -> None:
+    train_on_a_worker(tmp_path, "sleeping", "tensors")
+    assert (tmp_path / "net.py.in-loop").exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("model", "data"), [("line", "from_database"), ("flushing", "tensors"), ("autocasting", "tensors")]
+)
+def test_code_that_depends_on_its_thread_stays_in_it(tmp_path: Path, model: str, data: str) -> None:
+    assert train_on_a_worker(tmp_path, model, data).steps == 100
 
 
 @pytest.mark.parametrize(
@@ -68,6 +103,8 @@ def test_code_that_depends_on_its_thread_stays_in_it(tmp_path: Path, model: str,
         ({"short_pass_s": 1e-9}, None),
         ({"mode": "async"}, None),
         ({"batch_of": "shard"}, None),
+        ({"shards": 2, "shard_weights": [1, 2]}, None),
+        ({"contiguous_shards": True}, None),
         ({"reduce": "sum"}, None),
         ({"local_steps": 2}, None),
     ],
@@ -84,3 +121,20 @@ def test_fewer_shards_are_advised_once_if_they_only_change_the_speed(
     lines = [line for line in caplog.messages if "is faster" in line]
     assert len(lines) == bool(advised)
     assert all(f"shards={advised} " in line and "changes the result slightly" in line for line in lines)
+
+
+def test_a_loader_may_reuse_its_buffer_for_every_batch() -> None:
+    ids = torch.arange(512).remainder(50).unsqueeze(1)
+    examples = torch.utils.data.TensorDataset(ids, ids.float().sin())
+
+    def train(buffer: Any) -> str:
+        def collate(items: list[Any]) -> tuple[Any, Any]:
+            x, y = zip(*items, strict=True)
+            return torch.stack(x), torch.stack(y, out=None if buffer is None else buffer[: len(y)])
+
+        torch.manual_seed(0)
+        module = torch.nn.Sequential(torch.nn.Embedding(50, 1, sparse=True), torch.nn.Flatten())
+        loader = torch.utils.data.DataLoader(examples, batch_size=128, collate_fn=collate)
+        return ps.train(module, loader, loss=torch.nn.MSELoss(), workers=0, steps=10).theta_sha256
+
+    assert train(torch.empty(512, 1)) == train(None)

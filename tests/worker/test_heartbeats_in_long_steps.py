@@ -32,7 +32,6 @@ class Model:
         return 1.0, {name: np.ones_like(values) for name, values in params.items()}
 
     def sleep(self, method):
-        time.sleep(0.002)
         self.calls += 1
         # On a busy machine, a step may take so long that the next one is computed in another thread.
         if self.calls >= 50 and method == self.slow_method and threading.current_thread() is threading.main_thread():
@@ -47,9 +46,9 @@ def job_with_long_step(cluster: Cluster, method: str, seconds: float) -> dict[st
     return {
         "task": {"use": "model.py:Model", "options": {"slow_method": method, "seconds": seconds}},
         "data": {"source": "builtin:linear", "shards": 2},
-        "train": {"steps": 100},
-        # The server drops a worker that is silent for two seconds.
-        "server": {"lease_s": 2.0},
+        "train": {"steps": 500},
+        # The server drops a worker that is silent for two seconds. By default, it also restarts one after a minute.
+        "server": {"lease_s": 2.0, "stuck_s": 120.0},
     }
 
 

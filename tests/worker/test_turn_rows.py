@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from statistics import median
 from typing import Any
 
 import pytest
@@ -16,6 +17,11 @@ from tests.support.workloads.sparse_tasks import LogisticRows
 from tests.support.workloads.table_job import make_job
 
 STEPS = 12
+
+
+def built_in_job(**sections: Any) -> Job:
+    """Return a job whose model has two tables."""
+    return Job.from_dict(make_job(**sections).model_dump() | {"task": {"use": "factorization_machine"}})
 
 
 def train(job: Job, **limits: int) -> tuple[str, list[list[int]]]:
@@ -36,39 +42,41 @@ def train(job: Job, **limits: int) -> tuple[str, list[list[int]]]:
 
 
 def test_shared_requests_give_the_bits_of_separate_ones() -> None:
-    job = make_job("TwoTables", data={"shards": 6})
+    job = built_in_job(data={"shards": 6})
     shared, requests = train(job)
     assert [len(each) for each in requests] == [4, 2] * STEPS
     assert shared == train(job, MAX_SHARDS_PER_PULL=1)[0]
 
 
 def test_the_rows_of_a_shared_request_fit_in_the_limit() -> None:
-    job = make_job("TwoTables", data={"shards": 6})
-    limit = 2800
+    job = built_in_job(data={"shards": 6})
+    unlimited, requests = train(job)
+    # Some pairs of batches fit, and others do not.
+    limit = 2 * int(median(size for each in requests for size in each))
     limited, requests = train(job, MAX_SHARED_BYTES=limit)
     assert {1, 2} <= {len(each) for each in requests}
     assert all(sum(each) <= limit for each in requests if len(each) > 1)
-    assert limited == train(job)[0]
+    assert limited == unlimited
 
 
 @pytest.mark.parametrize("settings", [{"mode": "async"}, {"mode": "ssp"}, {"backup_workers": 1}])
 def test_each_shard_pulls_its_own_rows_if_they_can_change_during_a_turn(settings: dict[str, Any]) -> None:
-    _, requests = train(make_job(train=settings))
+    _, requests = train(built_in_job(train=settings))
     assert {len(each) for each in requests} == {1}
 
 
 class KeepsItsBatch(LogisticRows):
-    """Computes the gradient of the batch that `keys` has last seen."""
+    """Computes the gradient of the batch that `keys` has last seen, and changes that batch."""
 
     def keys(self, batch: Batch) -> dict[str, Any]:
         self.batch = batch
+        batch.x.indices = batch.x.indices + 1
         return super().keys(batch)
 
     def loss_and_grad(self, params: dict[str, Any], _batch: Batch) -> tuple[float, dict[str, Any]]:
         return super().loss_and_grad(params, self.batch)
 
 
-def test_a_model_that_keeps_values_from_keys_gets_those_of_the_right_batch() -> None:
-    job = make_job()
-    keeping = Job.from_dict(job.model_dump() | {"task": {"use": f"{__name__}:KeepsItsBatch"}})
-    assert train(keeping)[0] == train(job)[0]
+def test_a_class_of_the_user_gets_one_batch_at_a_time() -> None:
+    job = Job.from_dict(make_job().model_dump() | {"task": {"use": f"{__name__}:KeepsItsBatch"}})
+    assert train(job) == train(job, MAX_SHARDS_PER_PULL=1)

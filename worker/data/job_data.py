@@ -221,11 +221,8 @@ class JobData:
         """Return whether a shard is in memory."""
         return shard in self._shards
 
-    def is_readable_in_any_thread(self, shard: int) -> bool:
-        """Return whether a shard is open, and its batches need none of the user's code.
-
-        A PyTorch `Dataset` may use something that works only in one thread, such as a connection to SQLite.
-        """
+    def reads_without_user_code(self, shard: int) -> bool:
+        """Return whether a shard is open, and its batches need none of the user's code, such as a PyTorch `Dataset`."""
         if not self.has_read(shard):
             return False
         return not isinstance(self.dataset, ExampleDataset) or self.dataset.examples.are_in_memory

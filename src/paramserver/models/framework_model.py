@@ -74,6 +74,10 @@ class FrameworkModel(ABC):
         """Return a sample of the arithmetic on the model's device; see `sample_inputs`; None if numpy does it all."""
         return None
 
+    def thread_settings(self) -> object:
+        """Return the settings that the framework keeps for the calling thread, as a value that can be compared."""
+        return None
+
     def classifies(self, batch: Batch) -> bool:
         """Return whether the targets are whole numbers."""
         return batch.kind == "classes"

@@ -260,6 +260,12 @@ class TorchModule(FrameworkModel):
             return None
         return {name: as_numpy(values) for name, values in gradients.items()}
 
+    def thread_settings(self) -> object:
+        """Return the calling thread's gradient mode, autocasting, default device and CUDA stream."""
+        autocasts = torch.is_autocast_enabled("cpu"), torch.is_autocast_enabled("cuda")
+        stream = torch.cuda.current_stream() if torch.cuda.is_initialized() else None
+        return torch.is_grad_enabled(), autocasts, torch.get_default_device(), stream
+
     def last_denominator(self) -> tuple[float | None, str]:
         """Return the denominator of the last loss, and any reason to doubt that it is a mean over the rows."""
         return self._denominator

@@ -46,7 +46,8 @@ def fewer_shards_advice(job: Job, processes: int, history: Sequence[Point]) -> s
 def _shards_only_divide_batches(job: Job) -> bool:
     """Return whether another number of shards would leave the method and the size of an update as they are."""
     train = job.train
-    if job.data.sites or job.privacy is not None or job.data.batch_of != "step":
+    data = job.data
+    if data.sites or data.shard_weights or data.contiguous_shards or data.batch_of != "step" or job.privacy is not None:
         return False
     has_plain_rounds = train.mode == "sync" and not train.backup_workers and not train.uses_local_steps
     return has_plain_rounds and train.reduce == "mean" and not train.is_robust and not train.refuse_norm
