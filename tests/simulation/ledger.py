@@ -210,6 +210,9 @@ class GradientComputation:
         """Return the key of a gradient, and that of the shard's last one."""
         return {"rows": key_of(self.shape, shard, np.array([step, max(step - 1, 0)]))}
 
+    def has_independent_steps(self, _shard: int) -> bool:
+        return True
+
     def divides_validation(self) -> bool:
         return bool(options_of(self.job).get("divided"))
 
