@@ -195,7 +195,9 @@ def test_async_validates_too(tmp_path: Path, walk: dict[str, Any], workers: int)
         assert epochs[-1] == 4.0
         assert all(int(earlier) < int(later) for earlier, later in pairwise([0, *epochs]))
     assert result.best is not None
-    assert result.best.loss == min(each.loss for each in result.validations)
+    lowest = min(result.validations, key=lambda each: each.loss)
+    # The other worker may change θ during a validation, so the result is scored again.
+    assert (result.best.epoch, result.best.loss) == (lowest.epoch, abs(result.theta["w"][0] - 6.25))
 
 
 @pytest.mark.long
