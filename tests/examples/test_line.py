@@ -65,6 +65,8 @@ def test_the_readme_is_short_and_its_ratios_are_the_measured_ones() -> None:
         return line.split("|")[column + 1].split()[0]
 
     assert re.findall(r"\| ([\d.]+) \|$", README, re.MULTILINE) == [
+        measured("program | 4,096", 5),
+        measured("module | 128", 5),
         measured("1,000,000 values, `sync`", 1),
         measured("1,000,000 values, `sync`", 2),
         measured("1,000 values, 16 workers, `sync`", 2),
