@@ -266,6 +266,7 @@ def test_the_advice_for_a_new_run_starts_it_from_the_old_result(tmp_path: Path, 
 
 
 @pytest.mark.long
+@pytest.mark.timeout(300)  # thirteen launches, each of which starts three processes
 def test_only_trained_versions_count_and_failures_never_push_out_the_result(tmp_path: Path) -> None:
     def versions() -> set[Path]:
         return {folder for folder in (tmp_path / "runs/count/programs").iterdir() if folder.is_dir()}
