@@ -46,7 +46,8 @@ class Flushing(torch.nn.Linear):
 class Autocasting(torch.nn.Linear):
     def __init__(self):
         super().__init__(1, 1)
-        torch.autocast("cpu", cache_enabled=False).__enter__()
+        torch.set_autocast_enabled("cpu", True)
+        torch.set_autocast_cache_enabled(False)
         self.thread = threading.get_ident()
 
     def forward(self, x):
@@ -77,7 +78,12 @@ def flushing():
 def train_on_a_worker(folder: Path, model: str, data: str) -> ps.Result:
     (folder / "net.py").write_text(PROJECT, encoding="utf-8")
     job = ps.Job.from_dict({"task": {"use": f"net.py:{model}"}, "data": {"source": f"net.py:{data}"}})
-    return ps.train(job, base=folder, workers=1, batch_size=8, steps=100)
+    # This process builds the module too, so restore the settings that it changes.
+    try:
+        with torch.autocast("cpu", enabled=False):
+            return ps.train(job, base=folder, workers=1, batch_size=8, steps=100)
+    finally:
+        torch.set_flush_denormal(False)
 
 
 @pytest.mark.long
