@@ -30,7 +30,7 @@ def check_key(address: str) -> None:
         context.verify_mode = ssl.CERT_NONE
     with contextlib.suppress(OSError), _connect(address) as connection:
         try:
-            context.wrap_socket(connection, server_hostname=TLS_NAME).close()
+            _handshake(context, connection)
         except ssl.SSLCertVerificationError:
             if (key_name := _user_key_name(certificate)) is not None:
                 raise RequestError(
@@ -55,6 +55,21 @@ def check_key(address: str) -> None:
                 f"the server at {address} accepts only connections with its key. Connect without --insecure. If the "
                 f"server is on another machine, also set {KEY_VARIABLE} to the key that `paramserver key` prints there"
             )
+
+
+def _handshake(context: ssl.SSLContext, connection: socket.socket) -> None:
+    """Do a TLS handshake. `wrap_socket` would leave its socket open if the server has already reset the connection."""
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = context.wrap_bio(incoming, outgoing, server_hostname=TLS_NAME)
+    while True:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            tls.do_handshake()
+            break
+        connection.sendall(outgoing.read())
+        if not (received := connection.recv(1 << 16)):
+            raise ConnectionResetError("the server has closed the connection")
+        incoming.write(received)
+    connection.sendall(outgoing.read())
 
 
 def _user_key_name(certificate: Certificate | None) -> str | None:
