@@ -14,8 +14,8 @@ import numpy as np
 from paramserver import Table
 
 class Model:
-    def __init__(self, slow_method, seconds):
-        self.slow_method, self.seconds, self.calls = slow_method, seconds, 0
+    def __init__(self, seconds):
+        self.seconds, self.steps = seconds, 0
 
     def tables(self):
         return {"v": Table(1)}
@@ -24,27 +24,24 @@ class Model:
         return {"w": np.zeros(2)}
 
     def keys(self, batch):
-        self.sleep("keys")
+        assert threading.current_thread() is not threading.main_thread(), "keys has left the computing thread"
         return {"v": np.arange(8)}
 
     def loss_and_grad(self, params, batch):
-        self.sleep("loss_and_grad")
-        return 1.0, {name: np.ones_like(values) for name, values in params.items()}
-
-    def sleep(self, method):
-        self.calls += 1
+        self.steps += 1
         # On a busy machine, a step may take so long that the next one is computed in another thread.
-        if self.calls >= 50 and method == self.slow_method and threading.current_thread() is threading.main_thread():
-            self.slow_method = None
+        if self.steps >= 50 and self.seconds and threading.current_thread() is threading.main_thread():
             open("slept", "w").close()
             time.sleep(self.seconds)
+            self.seconds = 0
+        return 1.0, {name: np.ones_like(values) for name, values in params.items()}
 """
 
 
-def job_with_long_step(cluster: Cluster, method: str, seconds: float) -> dict[str, Any]:
+def job_with_long_step(cluster: Cluster, seconds: float) -> dict[str, Any]:
     (cluster.folder / "model.py").write_text(MODEL)
     return {
-        "task": {"use": "model.py:Model", "options": {"slow_method": method, "seconds": seconds}},
+        "task": {"use": "model.py:Model", "options": {"seconds": seconds}},
         "data": {"source": "builtin:linear", "shards": 2},
         "train": {"steps": 500},
         # The server drops a worker that is silent for two seconds. By default, it also restarts one after a minute.
@@ -52,14 +49,11 @@ def job_with_long_step(cluster: Cluster, method: str, seconds: float) -> dict[st
     }
 
 
-@pytest.mark.parametrize(
-    ("method", "seconds"),
-    [pytest.param("keys", 3, marks=pytest.mark.ci), pytest.param("loss_and_grad", 60, marks=pytest.mark.long)],
-)
-def test_a_long_step_after_short_ones_keeps_its_lease(cluster: Cluster, method: str, seconds: float) -> None:
+@pytest.mark.parametrize("seconds", [pytest.param(3, marks=pytest.mark.ci), pytest.param(60, marks=pytest.mark.long)])
+def test_a_long_step_after_short_ones_keeps_its_lease(cluster: Cluster, seconds: float) -> None:
     control = cluster.server()
     cluster.workers(control, "w")
-    control.submit(job_with_long_step(cluster, method, seconds))
+    control.submit(job_with_long_step(cluster, seconds))
     until(lambda: not control.running(), "the end of the job", seconds + DEADLINE_S)
     status = control.finish()
     assert status.state == "done", status.reason
@@ -73,7 +67,7 @@ def test_a_long_step_after_short_ones_keeps_its_lease(cluster: Cluster, method: 
 def test_a_worker_can_be_stopped_during_such_a_step(cluster: Cluster) -> None:
     control = cluster.server()
     [worker] = cluster.workers(control, "w")
-    control.submit(job_with_long_step(cluster, "loss_and_grad", 3600))
+    control.submit(job_with_long_step(cluster, 3600))
     until((cluster.folder / "slept").exists, "the long step")
     worker.terminate()
     assert worker.wait(DEADLINE_S) == 0
