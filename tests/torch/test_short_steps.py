@@ -12,6 +12,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 import paramserver as ps  # noqa: E402
 from paramserver.training.progress import shard_advice  # noqa: E402
+from tests.support.processes.cluster import Cluster  # noqa: E402
 
 PROJECT = """
 import sqlite3, sys, threading, time, torch
@@ -61,6 +62,20 @@ class Sleeping(torch.nn.Linear):
             open(__file__ + ".in-loop", "w").close()
         return super().forward(x)
 
+class SlowLookup(torch.nn.EmbeddingBag):
+    has_slept = False
+
+    def forward(self, x):
+        # Only the pass that finds the ids runs without gradients.
+        if not (self.has_slept or torch.is_grad_enabled()) and threading.current_thread() is threading.main_thread():
+            self.has_slept = True
+            open("slept", "w").close()
+            time.sleep(3)
+        return super().forward(x.long())
+
+def slow_lookup():
+    return Model(lambda: SlowLookup(2, 1, sparse=True), torch.nn.MSELoss())
+
 def autocasting():
     return Model(Autocasting, torch.nn.MSELoss())
 
@@ -90,6 +105,21 @@ def train_on_a_worker(folder: Path, model: str, data: str) -> ps.Result:
 def test_steps_of_a_few_milliseconds_run_in_the_event_loop(tmp_path: Path) -> None:
     train_on_a_worker(tmp_path, "sleeping", "tensors")
     assert (tmp_path / "net.py.in-loop").exists()
+
+
+@pytest.mark.long
+def test_a_long_search_for_ids_in_the_event_loop_keeps_its_lease(cluster: Cluster) -> None:
+    (cluster.folder / "net.py").write_text(PROJECT, encoding="utf-8")
+    control = cluster.server()
+    cluster.workers(control, "w")
+    data = {"source": "net.py:tensors", "shards": 1, "batch_size": 8}
+    control.submit(
+        {"task": {"use": "net.py:slow_lookup"}, "data": data, "train": {"steps": 200}, "server": {"lease_s": 2.0}}
+    )
+    status = control.finish()
+    assert status.state == "done", status.reason
+    assert (cluster.folder / "slept").exists(), "no ids were found in the event loop"
+    assert [(shard.worker, shard.term) for shard in status.shards] == [("w", 1)]
 
 
 @pytest.mark.long
@@ -124,7 +154,7 @@ def test_fewer_shards_are_advised_once_if_they_only_change_the_speed(
     monkeypatch.setattr("paramserver.wire.logs._logged", set())
     with caplog.at_level(logging.WARNING):
         ps.train(torch.nn.Linear(2, 1), (torch.randn(512, 2), torch.randn(512, 1)), loss=torch.nn.MSELoss(), **settings)
-    lines = [line for line in caplog.messages if "is faster" in line]
+    lines = [line for line in caplog.messages if "would be faster" in line]
     assert len(lines) == bool(advised)
     assert all(f"shards={advised} " in line and "changes the result slightly" in line for line in lines)
 

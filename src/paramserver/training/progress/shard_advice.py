@@ -38,8 +38,8 @@ def fewer_shards_advice(job: Job, processes: int, history: Sequence[Point]) -> s
     if not MIN_TIMED_S <= seconds < steps * passes * SHORT_PASS_S:
         return ""
     return (
-        f"shards={processes} is faster for this model, because a process now runs it {passes} times in each short "
-        "step. The setting (data.shards in a job file) changes the result slightly, so it applies only to a new run"
+        f"a process runs this model {passes} times in each step, once per shard, so shards={processes} would be faster "
+        "(data.shards in a job file). That changes the result slightly, so start a new run to use it"
     )
 
 
