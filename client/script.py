@@ -74,8 +74,8 @@ def script_job(script: str, arguments: Sequence[str] = (), *, module: bool = Fal
 
 def job_of(file: str, **settings: object) -> Job:
     """Return the job of a script without looking at its file."""
-    # Use placeholders, because the script chooses its own shard and step counts. `server.script.planning` assigns the
-    # shards.
+    # Use placeholders, because the script chooses its own shard and step counts. `server.script_engine.planning`
+    # assigns the shards.
     train = {"steps": MAX_STEPS}
     server = {"balance": "processes", **({"absent_s": 60} if settings.get("is_running") else {})}
     sections = {"task": {"use": file}, "data": {"source": file, "shards": 1, "batch_size": 0}, "script": settings}

@@ -14,7 +14,7 @@ from paramserver.server.jobs.job_list import JobList
 from paramserver.server.jobs.programs.program_workers import ProgramWorkers
 from paramserver.server.jobs.quotas import Quotas
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.script_job.controller import ScriptController
+from paramserver.server.script_controller.controller import ScriptController
 from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.loop_states import LoopStates

@@ -15,7 +15,7 @@ from operator import is_
 from pathlib import Path
 
 from paramserver.server.jobs.job_list import JobList
-from paramserver.server.script.saved_state import RunIdentity
+from paramserver.server.script_engine.saved_state import RunIdentity
 from paramserver.server.storage.job_files import UNCLAIMED_FILE_TTL_S, JobFiles
 from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import JobRecord, waiting_name

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 from paramserver.server.engine import events as ev
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.rpc.caller import AbortOnError, Context, identity_of
-from paramserver.server.script_job.controller import ScriptController
+from paramserver.server.script_controller.controller import ScriptController
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import Busy, NotReady, Unreachable

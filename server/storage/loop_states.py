@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.server.script.saved_state import RunIdentity, SavedState, StateChoice, choose
+from paramserver.server.script_engine.saved_state import RunIdentity, SavedState, StateChoice, choose
 from paramserver.server.storage.state_directory import KEPT_SNAPSHOTS, remove_durably
 from paramserver.system.disk import sync_folder
 from paramserver.system.linux.malloc import release_free_memory

@@ -153,7 +153,7 @@ def saving(cluster: Cluster, server: Control, key: str, payloads: Iterator[bytes
 
 
 def test_a_state_that_never_ends_does_not_keep_an_admin_from_stopping_the_script(cluster: Cluster) -> None:
-    change = "from paramserver.server.script_job import state_saver; state_saver.ADMIN_STOP_TIMEOUT_S = 0.5"
+    change = "from paramserver.server.script_controller import state_saver; state_saver.ADMIN_STOP_TIMEOUT_S = 0.5"
     admin, ended = changed_server(cluster, change, "--state", "state"), threading.Event()
     endless = job(script__name="x", server__lease_s=10 * DEADLINE_S)
     connect(cluster, admin, key := add(admin, "alice", "member")).submit(endless, "script")

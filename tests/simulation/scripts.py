@@ -23,9 +23,9 @@ import numpy as np
 from paramserver.client.script import job_of
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.script.loops import Admit
-from paramserver.server.script.saved_state import RunIdentity, SavedState, StateChoice, choose
-from paramserver.server.script_job.controller import ScriptController
+from paramserver.server.script_controller.controller import ScriptController
+from paramserver.server.script_engine.loops import Admit
+from paramserver.server.script_engine.saved_state import RunIdentity, SavedState, StateChoice, choose
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb

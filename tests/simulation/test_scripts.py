@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from paramserver.server.script.saved_state import RunIdentity, StateChoice
+from paramserver.server.script_engine.saved_state import RunIdentity, StateChoice
 from tests.simulation.mutations import Mutation, mutated
 from tests.simulation.scripts import FAULTS, ScriptWorld, States
 
@@ -14,9 +14,9 @@ SEEDS = 200
 #: The minimum share of seeds with a fault in each phase. `pytest -rP` shows the counts.
 MIN_REACH = {"start-up": 0.4, "training": 0.8, "after the loop": 0.4}
 
-_LOOPS, _PROCESSES = "server.script.loops:Loops.", "server.script.processes:Processes."
-_CONTROLLER = "server.script_job.controller:ScriptController."
-_ROUNDS, _REDUCTION = "server.script.rounds:RoundScheduler.", "worker.all_reduce.reduction:Reduction."
+_LOOPS, _PROCESSES = "server.script_engine.loops:Loops.", "server.script_engine.processes:Processes."
+_CONTROLLER = "server.script_controller.controller:ScriptController."
+_ROUNDS, _REDUCTION = "server.script_engine.rounds:RoundScheduler.", "worker.all_reduce.reduction:Reduction."
 _PARTICIPANT = "worker.all_reduce.participant:Participant."
 
 MUTATIONS = (
@@ -40,7 +40,9 @@ MUTATIONS = (
     Mutation("use the memory of a kept sum again", _PARTICIPANT + "_on_result", "if each is not total", ""),
     Mutation("admit more processes than shards", _CONTROLLER + "_begin_loop", "].shards)", "].shards // 2 + 1)"),
     Mutation("forget the number of shards", _CONTROLLER + "save", '"shards": loop.shards', '"shards": 1'),
-    Mutation("let any process run a block first", "server.script.blocks:Blocks.enter", "process == first and", ""),
+    Mutation(
+        "let any process run a block first", "server.script_engine.blocks:Blocks.enter", "process == first and", ""
+    ),
     Mutation("tell every process that it is the main one", _PROCESSES + "tell", "return name == self.main", "return 1"),
     Mutation("keep the main process of a lost machine", _PROCESSES + "report", ">= WORKER_TIMEOUT_S", ">= math.inf"),
     Mutation("ignore the echo of the main process", _PROCESSES + "report", "if process.is_main and", "if False and"),

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.server.jobs.job_manager import JobManager
-from paramserver.server.script.saved_state import RunIdentity, SavedState
+from paramserver.server.script_engine.saved_state import RunIdentity, SavedState
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import Busy
 from tests.support.server.serving import ended, job, serving

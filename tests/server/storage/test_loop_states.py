@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.script.saved_state import RunIdentity, SavedState, StateChoice
+from paramserver.server.script_engine.saved_state import RunIdentity, SavedState, StateChoice
 from paramserver.server.storage.loop_states import LOOPS_FOLDER, LoopStates, checksum_of
 from paramserver.wire.errors import NotReady
 

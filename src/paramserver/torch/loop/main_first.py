@@ -85,7 +85,7 @@ def broadcast_outside_loops(value: Any, loop: Loop) -> Any:
 
 @contextmanager
 def _block(name: str, value: bytes) -> Iterator[bytes]:
-    """Wait for this process's turn, and yield the value of the first process; see `server.script.blocks`."""
+    """Wait for this process's turn, and yield the value of the first process; see `server.script_engine.blocks`."""
     _block_visits[len(replicas), name] += 1
     caller = pb.Caller(job_id=process.JOB_ID, process=os.environ[NAME_VARIABLE], loop=len(replicas))
     request = pb.RunBlockRequest(caller=caller, block=f"{len(replicas)} {name} {_block_visits[len(replicas), name]}")

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from paramserver.server.script.planning import Traits
-from paramserver.server.script.rounds import CATCH_UP_WINDOW_ROUNDS, Close, RoundScheduler
+from paramserver.server.script_engine.planning import Traits
+from paramserver.server.script_engine.rounds import CATCH_UP_WINDOW_ROUNDS, Close, RoundScheduler
 from paramserver.v1 import paramserver_pb2 as pb
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from paramserver.server.engine.placement.balance import PLAN_INTERVAL_S
-from paramserver.server.script.planning import Traits, make_plan, shards_by_process
+from paramserver.server.script_engine.planning import Traits, make_plan, shards_by_process
 from paramserver.v1 import paramserver_pb2 as pb
 
 #: How long the first round waits for new processes to load the state.

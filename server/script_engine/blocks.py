@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from paramserver.server.script.loops import Loops
+from paramserver.server.script_engine.loops import Loops
 
 
 @dataclass(slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.script_job import relay
+from paramserver.server.script_controller import relay
 from paramserver.v1 import paramserver_pb2 as pb
 
 

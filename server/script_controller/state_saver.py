@@ -7,9 +7,9 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 
-from paramserver.server.script.loops import Loops
-from paramserver.server.script.saved_state import SavedState
-from paramserver.server.script_job.watch import ScriptWatch
+from paramserver.server.script_controller.watch import ScriptWatch
+from paramserver.server.script_engine.loops import Loops
+from paramserver.server.script_engine.saved_state import SavedState
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.v1 import paramserver_pb2 as pb

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.server.script.processes import WORKER_DISCOVERY_S, Outcome, Process, Processes
+from paramserver.server.script_engine.processes import WORKER_DISCOVERY_S, Outcome, Process, Processes
 
 
 def report(processes: Processes, worker: str, process: Process, preference: int = 0) -> Outcome | None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from paramserver.server.script.loops import Admit, Loops, Offer, OfferAnswer, Request
-from paramserver.server.script.processes import Process, Processes
-from paramserver.server.script.saved_state import RunIdentity, SavedState, StateChoice
+from paramserver.server.script_engine.loops import Admit, Loops, Offer, OfferAnswer, Request
+from paramserver.server.script_engine.processes import Process, Processes
+from paramserver.server.script_engine.saved_state import RunIdentity, SavedState, StateChoice
 
 RUN = RunIdentity(key="", series="train.py", job_id="job", attempt=1.0)
 SAVED = SavedState(run=RUN, round=1, is_last=True, digest="main", shards=1)

@@ -7,7 +7,7 @@ from collections import deque
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.server.script.planning import Traits, make_plan, shards_by_process
+from paramserver.server.script_engine.planning import Traits, make_plan, shards_by_process
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.sum_tree import sum_tree
 

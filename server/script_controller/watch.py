@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from paramserver.server.script.engine import ScriptEngine
-from paramserver.server.script.loops import Loops
-from paramserver.server.script.processes import WORKER_DISCOVERY_S, Outcome
+from paramserver.server.script_engine.engine import ScriptEngine
+from paramserver.server.script_engine.loops import Loops
+from paramserver.server.script_engine.processes import WORKER_DISCOVERY_S, Outcome
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import duration
 

@@ -1,4 +1,4 @@
-"""The controller of a script: carries out the decisions of `server.script`."""
+"""The controller of a script: carries out the decisions of `server.script_engine`."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from paramserver.server.partition import delivery
 from paramserver.server.partition.partition import log_failure
 from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.script.blocks import Blocks
-from paramserver.server.script.engine import Finished, Planned, ScriptEngine, ScriptEvent, Summed
-from paramserver.server.script.loops import Admit, BeginLoop, Effect, Loops, Offer, RefuseProcess, Request
-from paramserver.server.script.planning import Traits
-from paramserver.server.script.processes import WORKER_DISCOVERY_S, Process, Processes
-from paramserver.server.script.rounds import Close, GiveUp, Open, Send
-from paramserver.server.script.saved_state import RunIdentity, SavedState
-from paramserver.server.script_job.relay import Relay
-from paramserver.server.script_job.state_saver import StateSaver
-from paramserver.server.script_job.watch import ScriptWatch
+from paramserver.server.script_controller.relay import Relay
+from paramserver.server.script_controller.state_saver import StateSaver
+from paramserver.server.script_controller.watch import ScriptWatch
+from paramserver.server.script_engine.blocks import Blocks
+from paramserver.server.script_engine.engine import Finished, Planned, ScriptEngine, ScriptEvent, Summed
+from paramserver.server.script_engine.loops import Admit, BeginLoop, Effect, Loops, Offer, RefuseProcess, Request
+from paramserver.server.script_engine.planning import Traits
+from paramserver.server.script_engine.processes import WORKER_DISCOVERY_S, Process, Processes
+from paramserver.server.script_engine.rounds import Close, GiveUp, Open, Send
+from paramserver.server.script_engine.saved_state import RunIdentity, SavedState
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.snapshots.snapshot import Snapshot

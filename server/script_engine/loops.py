@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from paramserver.server.script.processes import Processes
-from paramserver.server.script.rounds import RoundScheduler
-from paramserver.server.script.saved_state import RunIdentity, SavedState, StateChoice
+from paramserver.server.script_engine.processes import Processes
+from paramserver.server.script_engine.rounds import RoundScheduler
+from paramserver.server.script_engine.saved_state import RunIdentity, SavedState, StateChoice
 from paramserver.wire.job.identity import SHARDS_KEY, differences
 
 #: How long the processes wait for each other at the start of a loop, and for the main process after a restart.
