@@ -13,6 +13,7 @@ from itertools import accumulate, groupby, islice
 from pathlib import Path
 
 from paramserver.client.gitignore import IgnoreRule, ignored_by_git, is_excluded, read_rules
+from paramserver.client.progress.words import size
 from paramserver.models.files.archive import is_sendable_path, pack
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.wire.errors import RequestError
@@ -63,7 +64,7 @@ def with_project(job: Job) -> Job:
         data = pack(folder, files, excluded)
     except OSError as error:
         raise RequestError(f"the files of the job cannot be sent: {error}") from None
-    log.warning("sending from %s (%.1f MB): %s", folder, len(data) / 1e6, printable(_describe_files(files)))
+    log.warning("sending from %s (%s): %s", folder, size(len(data)), printable(_describe_files(files)))
     if job.is_script and (large := [name for name, why in excluded.items() if why == _TOO_LARGE_REASON]):
         log.warning("too large to send, so workers need their own copy: %s", printable(list_names(large)))
     return job.with_archive(hashlib.sha256(data).hexdigest(), data)
@@ -174,9 +175,9 @@ def _choose_files(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dic
 def _too_large_message(folder: Path, sizes: dict[str, int]) -> str:
     total = Counter[str]()
     count = Counter[str]()
-    for name, size in sizes.items():
+    for name, file_size in sizes.items():
         top = "".join(name.partition("/")[:2])
-        total[top] += size
+        total[top] += file_size
         count[top] += 1
     exceeded = count if len(sizes) > MAX_PROJECT_FILES else total
     parts = []

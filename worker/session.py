@@ -324,9 +324,11 @@ class WorkerSession:
     async def _on_refusal(self, refusal: pb.Refusal) -> None:
         # A push that arrives after the end of the job is fenced.
         is_expected = refusal.code in (pb.Refusal.CODE_SUPERSEDED, pb.Refusal.CODE_STALE, pb.Refusal.CODE_FENCED)
-        level = logging.INFO if is_expected or not self.logs_failures else logging.WARNING
-        outcome = "did not count" if is_expected else "was refused"
-        log.log(level, "shard %d, step %d %s: %s", refusal.shard, refusal.step, outcome, refusal.reason)
+        if is_expected:
+            log.debug("shard %d, step %d did not count: %s", refusal.shard, refusal.step, refusal.reason)
+        else:
+            level = logging.WARNING if self.logs_failures else logging.INFO
+            log.log(level, "shard %d, step %d was refused: %s", refusal.shard, refusal.step, refusal.reason)
         if refusal.code == pb.Refusal.CODE_DUPLICATE:
             return
         was_last = self.servers.sent.refuse(refusal.shard, refusal.step)

@@ -6,6 +6,8 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from typing import Any, TypeVar, cast
 
+import grpc
+
 from paramserver.client.connection.client import ControlClient
 from paramserver.client.connection.retry import (
     RetryPolicy,
@@ -20,7 +22,7 @@ from paramserver.wire.errors import (
     NotReady,
 )
 from paramserver.wire.job.schema import Job
-from paramserver.wire.security.printable import printable
+from paramserver.wire.security.printable import make_printable, printable
 from paramserver.wire.transport.address import port_of
 
 T = TypeVar("T")
@@ -45,6 +47,15 @@ class InternalClient(ControlClient):
         request = pb.StatusRequest(without_data=True)
         retry = RetryPolicy(self._locate, INTERRUPTED_TIMEOUT_S, self._check)
         retry.call(lambda left_s: self._control.Status(request, timeout=left_s))
+
+    def status_if_answering(self, timeout_s: float) -> Status | None:
+        """Return the status without the dataset statistics; None if a single attempt gets no answer in time."""
+        try:
+            reply = self._control.Status(pb.StatusRequest(without_data=True), timeout=timeout_s)
+        except grpc.RpcError:
+            return None
+        make_printable(reply)
+        return Status(reply)
 
     def send_files(self, job: Job, job_id: str) -> Job:
         """Upload the job's project files without submitting it, and return the job with a reference to them."""

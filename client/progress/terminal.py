@@ -24,6 +24,29 @@ _NOTABLE_WAIT_S = 2.0
 _MAX_LISTED_READERS = 8
 
 
+class LineSchedule:
+    """Decides when the next line of progress is printed."""
+
+    def __init__(self) -> None:
+        #: When the last line was printed, and the state of the job and the share that was done then.
+        self._last_s = float("-inf")
+        self._last_state = ""
+        self._last_share = 0.0
+
+    def is_due(self, view: View) -> bool:
+        """Return whether the state has changed, the job has advanced enough, or the last line is old."""
+        pause_s = monotonic() - self._last_s
+        advance = round((view.share_done or 0.0) - self._last_share, 9)
+        has_advanced = pause_s >= _MIN_LINE_INTERVAL_S and advance >= _PROGRESS_PER_LINE
+        return view.state != self._last_state or has_advanced or pause_s >= _MAX_LINE_INTERVAL_S
+
+    def record(self, view: View) -> None:
+        """Record that a line was printed for this view."""
+        self._last_s = monotonic()
+        self._last_state = view.state
+        self._last_share = view.share_done or 0.0
+
+
 class PlainLines:
     """Writes lines about a job to stderr; `server` is the address that missing workers should connect to."""
 
@@ -31,9 +54,7 @@ class PlainLines:
         self._view = View(server=server)
         self._has_reported_idle = False
         self._has_reported_reading = False
-        #: When the last line was written, and how much of the job was done then.
-        self._last_s = float("-inf")
-        self._last_share = 0.0
+        self._schedule = LineSchedule()
 
     def show(self, update: Update) -> None:
         """Process an update, and print a line if one is due."""
@@ -56,15 +77,11 @@ class PlainLines:
         for worker in view.dead:
             if worker.name not in known:
                 _print(f"  worker {worker.name} died" + (f" at {worker.work}" if worker.work else ""))
-        pause_s = monotonic() - self._last_s
-        share = view.share_done or 0.0
-        has_advanced = pause_s >= _MIN_LINE_INTERVAL_S and round(share - self._last_share, 9) >= _PROGRESS_PER_LINE
         readers = {worker.name: worker.reading for worker in status.workers if worker.reading}
         is_first_reading = bool(readers) and not self._has_reported_reading
-        if status.state != before.status.state or is_first_reading or pause_s >= _MAX_LINE_INTERVAL_S or has_advanced:
-            self._last_s = monotonic()
-            self._last_share = share
-            _print(f"{status.state:<10} {'  '.join(phrases(view))}")
+        if is_first_reading or self._schedule.is_due(view):
+            self._schedule.record(view)
+            _print(progress_line(view))
             for name in sorted(readers)[:_MAX_LISTED_READERS]:
                 self._has_reported_reading = True
                 _print(f"  worker {name} is {readers[name]}")
@@ -73,11 +90,16 @@ class PlainLines:
                     _print(f"  {wait.reason}")
 
 
+def progress_line(view: View, state: str = "") -> str:
+    """Return the progress of a job on one line, which begins with `state`, by default that of the job."""
+    return f"{state or view.state:<10} {'  '.join(phrases(view))}"
+
+
 def phrases(view: View) -> list[str]:
     """Return the parts of a line about the progress of a job."""
     if view.status.state == "waiting":
         return [view.status.reason]
-    parts = [f"step {view.steps}", *view.numbers]
+    parts = [f"{view.count.unit} {view.count}", *view.numbers]
     if view.rows:
         parts.append(format_count(len(view.names("ready")), "worker"))
     if slow := view.names("slow"):

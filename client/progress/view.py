@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from statistics import median_low
-from typing import Any, NamedTuple, Self
+from typing import Any, Literal, NamedTuple, Self
 
 from paramserver.client.connection.status import Status, WorkerStatus
 from paramserver.client.connection.updates import as_validation
@@ -30,6 +30,7 @@ from paramserver.client.progress.words import (
 )
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.job.states import name_of_end
 from paramserver.wire.job.timing import Seconds
 from paramserver.wire.security.printable import printable
 
@@ -41,9 +42,24 @@ MIN_SHOWN_DURATION_S = 0.5
 
 _MAX_AWAITED_NAMES = 2
 
+#: A healthy job refuses pushes for these reasons: they were late, were sent twice, or their shard has moved.
+_ROUTINE_REFUSALS = {"superseded", "stale", "duplicate", "fenced"}
+
+
+class Count(NamedTuple):
+    """The progress of a job, which prints as `7/20`, or as `7` without a total."""
+
+    unit: Literal["step", "update"]
+    done: int
+    #: 0 if it is not known.
+    total: int
+
+    def __str__(self) -> str:
+        return f"{self.done}/{self.total}" if self.total else str(self.done)
+
 
 class Mark(NamedTuple):
-    """A progress sample: a job's step count, or a worker's gradient count, at a point in training time."""
+    """A progress sample: a job's `Count`, or a worker's gradient count, at a point in training time."""
 
     seconds: float = 0.0
     done: int = 0
@@ -66,6 +82,11 @@ class Row(NamedTuple):
     def gradient_s(self) -> float:
         """Computing and transfer together."""
         return self.compute_s + self.transfer_s
+
+    @property
+    def waiting_share(self) -> float:
+        """The share of its time for which the worker has waited; 0 before its first gradient."""
+        return self.seconds.waiting / (self.seconds.total or 1)
 
     @property
     def state(self) -> str:
@@ -110,7 +131,7 @@ class View:
     def after(self, status: Status) -> Self:
         """Return the view of a newer status."""
         before = self if status.job_id == self.status.job_id else View()
-        marks = _with_mark(before.marks, Mark(status.seconds, View(status).step))
+        marks = _with_mark(before.marks, Mark(status.seconds, View(status).count.done))
         known = before.worker_marks
         workers = {each.name: _with_mark(known.get(each.name, ()), _mark(each)) for each in status.workers}
         return replace(self, status=status, marks=marks, worker_marks=workers)
@@ -165,10 +186,20 @@ class View:
         return self.status.step
 
     @property
-    def steps(self) -> str:
-        """The step, and the planned number of steps if the job has one, such as `7/20`."""
-        has_no_limit = self.is_script or (self.is_program and not self.status.total_steps)
-        return str(self.step) if has_no_limit else f"{self.step}/{self.status.total_steps or '?'}"
+    def count(self) -> Count:
+        """How far the job is: in updates if its length is given in `updates`, otherwise in steps."""
+        if updates := self.setting("train", "updates"):
+            return Count("update", self.status.version, updates)
+        # lbfgs usually converges long before its last step.
+        is_open_ended = self.is_script or self.setting("optimizer", "name") == "lbfgs"
+        return Count("step", self.step, 0 if is_open_ended else self.status.total_steps)
+
+    @property
+    def state(self) -> str:
+        """The state of the job in one word. Both phases before training are called `starting`."""
+        if self.status.state in ("statistics", "initialise"):
+            return "starting"
+        return name_of_end(self.status.state, self.status.cause)
 
     @property
     def limit_s(self) -> float:
@@ -178,26 +209,25 @@ class View:
     @property
     def share_done(self) -> float | None:
         """The share of the planned steps, or of the time limit if that is higher; None if the job has neither."""
+        if self.status.state == "done":
+            return 1.0
         plans = (self.step, self.status.total_steps), (self.status.seconds, self.limit_s)
         return max((min(1.0, done / total) for done, total in plans if total), default=None)
 
     @property
-    def steps_per_s(self) -> float:
-        """The recent speed of the job; 0 if it is not known."""
+    def speed(self) -> float:
+        """The recent steps or updates per second, see `count`; 0 if it is not known."""
         if not self.marks or self.status.seconds <= self.marks[0].seconds:
             return 0.0
-        return (self.step - self.marks[0].done) / (self.status.seconds - self.marks[0].seconds)
+        return (self.count.done - self.marks[0].done) / (self.status.seconds - self.marks[0].seconds)
 
     @property
     def left_s(self) -> int:
         """Whole seconds until the last step or the time limit; 0 if it is not known, or the job does not train."""
         status = self.status
-        if status.state != "train" or not self.steps_per_s or not status.total_steps:
+        if status.state != "train" or not self.speed or not self.count.total:
             return 0
-        if self.setting("optimizer", "name", "") == "lbfgs":
-            # It usually converges long before its last step.
-            return 0
-        steps_s = (status.total_steps - self.step) / self.steps_per_s
+        steps_s = (self.count.total - self.count.done) / self.speed
         return max(0, math.ceil(min(steps_s, (self.limit_s or math.inf) - status.seconds)))
 
     @property
@@ -212,16 +242,16 @@ class View:
 
     @property
     def numbers(self) -> list[str]:
-        """The loss, the speed, the time left and the staleness in words, as far as they are known."""
+        """The loss, the speed, the time left and the staleness in words, unless they are unknown or zero."""
         parts = [] if self.loss is None else [f"{self.loss_name} {self.loss:.6g}"]
-        if self.steps_per_s:
-            parts.append(f"{format_number(self.steps_per_s, 3)} steps/s")
+        if self.speed:
+            parts.append(f"{format_number(self.speed, 3)} {self.count.unit}s/s")
         if self.left_s:
             parts.append(f"{time_span(self.left_s)} left")
         counts = self.status.staleness
-        if any(counts.values()) and not self.is_script:
-            mean = sum(age * count for age, count in counts.items()) / sum(counts.values())
-            parts.append(f"staleness {mean:.2g} (max {max(counts)})" if mean else "staleness 0")
+        missed_updates = sum(age * count for age, count in counts.items())
+        if missed_updates and not self.is_script:
+            parts.append(f"staleness {missed_updates / sum(counts.values()):.2g} (max {max(counts)})")
         return parts
 
     @property
@@ -299,6 +329,11 @@ class View:
 def phase(state: str) -> str:
     """Return the state of a job as users see it: starting and training both count as `running`."""
     return "running" if state in ("statistics", "initialise", "train") else state
+
+
+def faulty_pushes(counts: Mapping[str, int]) -> dict[str, int]:
+    """Return the counts of refused pushes by reason, without the reasons that also occur in a healthy job."""
+    return {reason: count for reason, count in counts.items() if reason not in _ROUTINE_REFUSALS}
 
 
 def _mark(worker: WorkerStatus) -> Mark:

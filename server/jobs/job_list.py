@@ -365,6 +365,8 @@ def with_progress(record: JobRecord, controller: RunningJob) -> JobRecord:
         record,
         steps=min(engine.step, MAX_COUNT),
         total_steps=min(controller.total_steps, MAX_COUNT),
+        updates=min(engine.version, MAX_COUNT),
+        total_updates=controller.job.train.updates or 0,
         loss=engine.loss if math.isfinite(engine.loss) else None,
         is_loss_recent=engine.is_loss_recent,
         has_warnings=isinstance(engine, Engine) and bool(engine.warnings.texts),

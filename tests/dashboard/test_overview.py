@@ -11,7 +11,7 @@ def test_a_restart_is_mentioned_for_a_while() -> None:
     view = seen(status(step=60, seconds=6), view=with_error(seen(status()), "away", 8.0))
     assert view.news == "The server is back after 8 s. The job has gone back from step 100 to its last snapshot."
     assert not view.error
-    assert not view.steps_per_s
+    assert not view.speed
     assert seen(status(), view=view).news == view.news
     assert not seen(*[status()] * int(NEWS_DURATION_S), view=view).news
 

@@ -355,7 +355,9 @@ class Server:
                 address = self.stream.address
                 refusal = message.refusal
                 # A follower refuses only late pushes, as at the end of a job. The coordinator reports invalid ones.
-                log.info("%s did not count shard %d, step %d: %s", address, refusal.shard, refusal.step, refusal.reason)
+                log.debug(
+                    "%s did not count shard %d, step %d: %s", address, refusal.shard, refusal.step, refusal.reason
+                )
             case "rows" | "ended":
                 # Ignore messages left over from abandoned work.
                 pass

@@ -107,6 +107,9 @@ def refuse(engine: TrainingView, refusal: ev.Refuse, effects: list[Effect], now:
     # An earlier gradient in the same message may have ended the job.
     if worker is None or engine.ended:
         return None
+    if engine.is_finishing and refusal.code is Code.SUPERSEDED:
+        # The worker could not know that training had ended.
+        return None
     worker.rejected[refusal.fault or refusal.code.value] += 1
     if refusal.code is not Code.INVALID:
         return None

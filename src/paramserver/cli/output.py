@@ -109,12 +109,11 @@ def print_jobs(jobs: Sequence[JobSummary]) -> None:
         table.add_column(heading, no_wrap=True, justify="right" if heading in ("steps", "loss") else "left")
     for job in jobs:
         submitted = time.strftime("%b %d %H:%M", time.localtime(job.submitted_at)) if job.submitted_at else "–"
-        steps = f"{job.steps}/{job.total_steps}" if job.total_steps else str(job.steps or "–")
         loss = f"{job.loss:.4g}" if job.HasField("loss") else "–"
         if job.is_loss_recent and job.HasField("loss"):
             loss += " (recent)"
         state = name_of_end(phase(job.state), job.cause) + (" (warning)" if job.has_warnings else "")
-        cells = job.name, job.submitted_by or "–", job.key, submitted, state, steps, loss
+        cells = job.name, job.submitted_by or "–", job.key, submitted, state, _progress(job), loss
         table.add_row(*map(Text, cells))
     console = _console()
     # Prevent truncation, because a truncated job name could not be pasted into a command.
@@ -125,13 +124,28 @@ def print_jobs(jobs: Sequence[JobSummary]) -> None:
             print(f"{job.name}: {job.reason}")
 
 
-def print_status(status: Status, server: str = "") -> None:
+def _progress(job: JobSummary) -> str:
+    if job.total_updates:
+        return f"{job.updates}/{job.total_updates} updates"
+    # A job that has converged early must not look unfinished.
+    if not job.total_steps or (job.state == "done" and job.steps < job.total_steps):
+        return str(job.steps or "–")
+    return f"{job.steps}/{job.total_steps}"
+
+
+def print_status(status: Status, server: str = "", is_verbose: bool = False) -> None:
     """Print the status of a server as text."""
     from paramserver.client.progress.live import fit_to_terminal
 
     console = _console()
-    console.print(fit_to_terminal(console, View(status, server)))
-    for line in filter(None, (*_platforms(status), status.unrepeatable)):
+    console.print(fit_to_terminal(console, View(status, server), is_verbose))
+    print_status_notes(status, is_verbose)
+
+
+def print_status_notes(status: Status, is_verbose: bool) -> None:
+    """Print what the live view leaves out: the workers' platforms, and a rollback."""
+    platforms = _platforms(status) if is_verbose or status.unrepeatable else []
+    for line in filter(None, (*platforms, status.unrepeatable)):
         print(line)
     if status.rollback.from_version:
         print(f"the job {describe_rollback(status.rollback.from_version, status.rollback.to_version)}")

@@ -294,10 +294,9 @@ def _normal(view: Overview) -> Finding:
     match status.state:
         case "train":
             evidence = ""
-            if rate := view.steps_per_s:
-                evidence = (
-                    f"{format_number(rate, 3)} steps per second on {format_count(len(status.workers), 'worker')}."
-                )
+            if view.speed:
+                workers = format_count(len(status.workers), "worker")
+                evidence = f"{format_number(view.speed, 3)} {view.count.unit}s per second on {workers}."
             return Finding("good", "Training runs normally", evidence)
         case "statistics":
             return Finding("note", "The workers are reading the data")

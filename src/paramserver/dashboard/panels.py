@@ -36,11 +36,12 @@ def heading(view: Overview) -> str:
     facts = [owner_text(status.key, status.submitted_by), view.mode, f"server {view.server}"]
     numbers = {}
     if status.job_id:
-        total = f"<small> / {status.total_steps:,}</small>" if status.total_steps else ""
+        count = view.count
+        total = f"<small> / {count.total:,}</small>" if count.total else ""
         is_live = status.state == "train" and not view.error
-        numbers["step"] = f"{view.step:,}{total}"
+        numbers[count.unit] = f"{count.done:,}{total}"
         if is_live:
-            numbers["steps per second"] = format_number(view.steps_per_s, 3)
+            numbers[f"{count.unit}s per second"] = format_number(view.speed, 3)
         numbers[view.loss_name] = "–" if view.loss is None else format_number(view.loss, 3)
         for metric in status.validation.metrics[:1]:
             numbers[f"validation {escape(metric.name)}"] = format_number(metric.value, 3)

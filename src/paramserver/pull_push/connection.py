@@ -24,7 +24,7 @@ from paramserver.pull_push.arrays import (
     write_gradient,
 )
 from paramserver.pull_push.calls import Calls
-from paramserver.pull_push.environment import how_to_rename
+from paramserver.pull_push.environment import how_to_rename, is_launched
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.pull_push.step_source import StepSource, is_same_step
 from paramserver.v1 import paramserver_pb2 as pb
@@ -144,7 +144,9 @@ class Connection:
         if step.assignment.step or (step.version and not self._has_rank):
             number = self._step_number(step.assignment)
             verb = "continuing" if self._has_rank else "joining the run"
-            self._source.warn(f"{verb} at step {number}. To start a new run instead, {how_to_rename()}")
+            # `launch` gives the advice itself, and not each time that it restarts a rank.
+            advice = "" if is_launched() else f". To start a new run instead, {how_to_rename()}"
+            self._source.warn(f"{verb} at step {number}{advice}")
         if not step.is_in_round:
             # Request the step again with a fresh θ: its θ may have gone stale while the program loaded its data.
             self._source.give_back(step)

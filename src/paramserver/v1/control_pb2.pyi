@@ -90,7 +90,7 @@ class ListJobsResponse(_message.Message):
     def __init__(self, jobs: _Optional[_Iterable[_Union[JobSummary, _Mapping]]] = ..., keeps_results: bool = ...) -> None: ...
 
 class JobSummary(_message.Message):
-    __slots__ = ("job_id", "name", "key", "submitted_by", "model", "state", "reason", "submitted_at", "started_at", "ended_at", "steps", "total_steps", "loss", "is_loss_recent", "cause", "has_warnings")
+    __slots__ = ("job_id", "name", "key", "submitted_by", "model", "state", "reason", "submitted_at", "started_at", "ended_at", "steps", "total_steps", "loss", "is_loss_recent", "cause", "has_warnings", "updates", "total_updates")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -107,6 +107,8 @@ class JobSummary(_message.Message):
     IS_LOSS_RECENT_FIELD_NUMBER: _ClassVar[int]
     CAUSE_FIELD_NUMBER: _ClassVar[int]
     HAS_WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    UPDATES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_UPDATES_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     name: str
     key: str
@@ -123,7 +125,9 @@ class JobSummary(_message.Message):
     is_loss_recent: bool
     cause: _common_pb2.Cause
     has_warnings: bool
-    def __init__(self, job_id: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., submitted_by: _Optional[str] = ..., model: _Optional[str] = ..., state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., submitted_at: _Optional[float] = ..., started_at: _Optional[float] = ..., ended_at: _Optional[float] = ..., steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., loss: _Optional[float] = ..., is_loss_recent: bool = ..., cause: _Optional[_Union[_common_pb2.Cause, str]] = ..., has_warnings: bool = ...) -> None: ...
+    updates: int
+    total_updates: int
+    def __init__(self, job_id: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., submitted_by: _Optional[str] = ..., model: _Optional[str] = ..., state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., submitted_at: _Optional[float] = ..., started_at: _Optional[float] = ..., ended_at: _Optional[float] = ..., steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., loss: _Optional[float] = ..., is_loss_recent: bool = ..., cause: _Optional[_Union[_common_pb2.Cause, str]] = ..., has_warnings: bool = ..., updates: _Optional[int] = ..., total_updates: _Optional[int] = ...) -> None: ...
 
 class ResumeRequest(_message.Message):
     __slots__ = ("job", "finished_steps", "chunk")

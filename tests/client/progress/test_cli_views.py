@@ -292,7 +292,7 @@ def test_no_time_left_is_shown_for_an_optimizer_that_stops_by_itself(status: pb.
     status.seconds = 3
     status.job_json = '{"optimizer": {"name": "lbfgs"}}'
     view = View().after(Status(pb.StatusResponse(job_id="j1", seconds=1, step=3))).after(Status(status))
-    assert (view.steps_per_s, view.left_s) == (2, 0)
+    assert (view.speed, view.left_s) == (2, 0)
 
 
 @pytest.mark.parametrize(

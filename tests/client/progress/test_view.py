@@ -47,7 +47,7 @@ def test_the_slowest_come_first_and_similar_workers_keep_their_places() -> None:
 
 def test_the_speed_is_known_even_if_a_step_takes_longer_than_the_window() -> None:
     answers = [status(step=second // 20, seconds=second) for second in range(1, 201)]
-    assert seen(*answers).steps_per_s == pytest.approx(1 / 20, rel=0.1)
+    assert seen(*answers).speed == pytest.approx(1 / 20, rel=0.1)
 
 
 @pytest.mark.parametrize("per_second", [1, 20])
@@ -56,15 +56,15 @@ def test_the_speed_is_that_of_the_last_seconds_however_often_the_status_comes(pe
     # 1000 steps a second until second 50, then 300.
     steps = [round(1000 * min(second, 50) + 300 * max(0, second - 50)) for second in times]
     view = seen(*(status(seconds=second, step=step) for second, step in zip(times, steps, strict=True)))
-    assert view.steps_per_s == pytest.approx(300)
-    assert 240 < view.after(status(seconds=times[-1] + 1, step=steps[-1])).steps_per_s < 260
-    assert view.after(status(job_id="next", seconds=70, step=10**6)).steps_per_s == 0
+    assert view.speed == pytest.approx(300)
+    assert 240 < view.after(status(seconds=times[-1] + 1, step=steps[-1])).speed < 260
+    assert view.after(status(job_id="next", seconds=70, step=10**6)).speed == 0
 
 
 def test_the_speed_is_never_negative_when_a_server_continues_from_its_snapshot() -> None:
     view = seen(*(status(seconds=seconds, step=step) for seconds, step in ((8, 800), (9, 900), (11, 850))))
-    assert view.steps_per_s == 0
-    assert view.after(status(seconds=12, step=950)).steps_per_s == pytest.approx(100)
+    assert view.speed == 0
+    assert view.after(status(seconds=12, step=950)).speed == pytest.approx(100)
 
 
 @pytest.mark.parametrize(("limit_s", "share", "left_s"), [(0, 0.1, 90), (200, 0.1, 90), (25, 0.4, 15)])

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from statistics import mean
 
-from rich.console import Console
+from rich.console import Console, Group
+from rich.live import Live
 from rich.table import Table
 
-from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.updates import Point
-from paramserver.client.progress.live import live_view
+from paramserver.client.progress.live import workers_table
 from paramserver.client.progress.view import View
 from paramserver.lab.demo import paced
 from paramserver.lab.demo.regression import LEARNING_RATE, STEPS, compare, demo_job, exact_line, print_demo
@@ -52,7 +52,7 @@ def show_demo(workers: int) -> None:
     console.print(_introduction(workers, slow))
     table = Table(box=None, padding=(0, 3, 0, 1), header_style="dim")
     table.add_column("mode")
-    for heading in ("gradients computed", "loss", "fast workers waited"):
+    for heading in ("pushes", "loss", "fast workers waited"):
         table.add_column(heading, justify="right")
     # Disable restarts, so that the killed worker stays dead.
     with LocalCluster(workers, restarts=0) as cluster, Client(cluster.address) as client:
@@ -65,10 +65,11 @@ def show_demo(workers: int) -> None:
             # Even a fast worker cannot finish its steps before the time is up.
             job = _job(workers, mode, rate, round(MODE_DURATION_S / STEP_S) + 1, MODE_DURATION_S, **pace)
             view, _ = _train(console, cluster, client, job)
-            fast = [row.seconds for row in view.rows if row.worker.name != slow]
-            waited = mean(each.waiting / (each.total or 1) for each in fast)
+            waited = mean(row.waiting_share for row in view.rows if row.worker.name != slow)
             loss = "–" if view.loss is None else f"{view.loss:.4f}"
-            table.add_row(mode, str(sum(row.worker.pushes for row in view.rows)), loss, f"{waited:.0%} of the time")
+            table.add_row(mode, str(_pushes(view)), loss, f"{waited:.0%} of the time")
+        console.print(f"\n[bold]Each mode after {MODE_DURATION_S:g} s (the loss is the error: lower is better)", table)
+        console.print("Outside this demo, the server would also move shards away from the slow worker.")
         console.print(
             f"\n[bold]4. A crash: {victim} is killed during training (kill -9), and another worker takes over its "
             "shard. The mode is sync again, but now all workers are fast, and a step takes a few milliseconds."
@@ -76,11 +77,9 @@ def show_demo(workers: int) -> None:
         job = _job(workers, "sync", LEARNING_RATE, STEPS, 0.0, seconds=_SHORT_STEP_S)
         _, history = _train(console, cluster, client, job, victim)
         theta, _ = client.pull()
-    console.print(f"\n[bold]Each mode after {MODE_DURATION_S:g} s (a lower loss is better)", table)
-    console.print("\nHere, the slow worker kept its data. By default, sync moves data to the faster workers.")
     console.print("\n[bold]The result after a worker was killed, compared with the exact solution")
     print_demo(compare(theta, history))
-    console.print("\nREADME.md shows how to train your own model. ps.plot(result) draws when each worker computed.")
+    console.print("\nREADME.md shows how to train your own model.")
 
 
 def _introduction(workers: int, slow: str) -> str:
@@ -93,15 +92,19 @@ def _introduction(workers: int, slow: str) -> str:
         f"Here, the model is a line, fitted to 1000 points. The exact solution is y = {line['w']:.3f} x + "
         f"{line['b']:.3f}. A server and {workers} workers now start as processes on this computer, which takes a few "
         f"seconds. A step takes {STEP_S:g} s, but {slow} is slow and needs {SLOW_STEP_S:g} s.\n\n"
-        "Watch the column [bold]now[/]: a worker either [green]computes[/] or [yellow]waits[/]. The column before it "
-        "says how much of its time a worker spends computing, sending, receiving and waiting."
+        "Watch the column [bold]now[/]: a worker either [green]computes[/] or [yellow]waits[/], and [bold]time[/] "
+        "says for how long it has done so. The column [bold]waited[/] is the share of its time that it has spent "
+        "waiting, and [bold]shards[/] lists the shards that it holds, by number."
     )
 
 
 def _modes(slow: str) -> dict[str, str]:
     return {
         "sync": f"Mode sync: all workers take each step together, so the others wait for {slow}.",
-        "ssp": f"Mode ssp: fast workers wait only if they are more than {STALENESS} steps ahead of the slowest.",
+        "ssp": (
+            f"Mode ssp (stale synchronous parallel): fast workers wait only if they are more than {STALENESS} steps "
+            "ahead of the slowest."
+        ),
         "async": f"Mode async: no worker waits. While {slow} computes, the others keep updating the parameters.",
     }
 
@@ -112,20 +115,41 @@ def _train(
     """Show a job while it trains, and kill the worker `victim`. Return the final view and the history."""
     client.submit(job, name="demo")
     history: list[Point] = []
-    with live_view(console) as live:
+    views: list[View] = []
+    with Live(console=console, refresh_per_second=8) as live:
         for update in client.watch(check=cluster.check):
             history += update.points
-            # The time limit cuts the last steps off, so the final status would not say who waited for whom.
-            if victim or update.state not in FINAL_STATES:
-                live.show(update)
+            # A job has a reason once training is over. All workers then wait for the final loss, in every mode.
+            if update.state == "train" and not update.status.reason:
+                views.append(View(update.status))
+                live.update(_picture(views[-1]))
             if update.seconds >= _KILL_AFTER_S and victim in (pids := cluster.pids()):
                 kill(pids[victim])
+        final = View(update.status)
+        # Even in sync, nobody waits at the start of a step. So keep the last moment at which the most workers waited.
+        live.update(_picture(final if victim else max(reversed(views), key=_waiting_and_computing, default=final)))
     if not console.is_terminal:
         # Add the final newline, which Rich omits.
         console.print()
     if update.state != "done":
         raise JobFailed(update.status.reason)
-    return live.view.after(update.status), history
+    return final, history
+
+
+def _waiting_and_computing(view: View) -> tuple[int, int]:
+    activities = [row.worker.activity for row in view.rows]
+    return activities.count("waits"), activities.count("computes")
+
+
+def _pushes(view: View) -> int:
+    return sum(worker.pushes for worker in (*view.status.workers, *view.dead))
+
+
+def _picture(view: View) -> Group:
+    """Return the workers and their speed. It counts pushes, because a job's step is that of its slowest worker."""
+    seconds = view.status.seconds
+    pushes = _pushes(view)
+    return Group(workers_table(view), f"{pushes} pushes in {seconds:.1f} s: {pushes / (seconds or 1):.1f} per second")
 
 
 def _job(workers: int, mode: str, rate: float, steps: int, max_seconds: float, **pace: float) -> Job:

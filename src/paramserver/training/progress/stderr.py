@@ -13,18 +13,18 @@ from paramserver.wire.statistics.notes import START_NOTE_PREFIX
 
 
 @contextmanager
-def progress_on_stderr(server: str | None = None, is_live: bool = True) -> Iterator[Progress]:
+def progress_on_stderr(server: str | None = None, is_live: bool = True, is_verbose: bool = False) -> Iterator[Progress]:
     """Yield a function that shows updates, until the block ends.
 
     `server` is the address of a running server. If it lacks workers, the view says how to start one.
-    Without `is_live`, a terminal also gets lines of text.
+    Without `is_live`, a terminal also gets lines of text. `is_verbose` adds details to the live view.
     """
     if is_live and sys.stderr.isatty():
         from rich.console import Console
 
         from paramserver.client.progress.live import live_view
 
-        with live_view(Console(stderr=True), server or "") as live, observing(live.bar.observe):
+        with live_view(Console(stderr=True), server or "", is_verbose) as live, observing(live.bar.observe):
             yield WithNotes(live.show)
     else:
         with reading_on_stderr():

@@ -28,6 +28,7 @@ from paramserver.training.directory.modified_files import modified_since
 from paramserver.training.directory.program_versions import ProgramVersion, delete_old_versions, versions_in
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import RunIdentity
+from paramserver.training.progress.program import ProgressLog
 from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run, record_attempt
 from paramserver.training.runs.program_result import UNFINISHED, export_from_server, export_from_snapshot
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError, ScriptFailed
@@ -163,11 +164,12 @@ def _save_and_export(
 
 
 def _continue_earlier_job(client: RunClient, diverged_ok: bool) -> None:
-    """Resume a job that has failed or was stopped from outside, and say so if the job has nothing left to do."""
+    """Resume a job that has failed or was stopped from outside, and say whether an earlier job continues."""
     status = client.status()
     is_resumed = status.state == "failed" or (status.state == "stopped" and status.cause != "program")
+    is_continued = is_resumed or status.state not in FINAL_STATES
     # The ranks cannot check this: they pass `finished_ok`, so that one that is killed can always return.
-    if status.has_exploded and not diverged_ok and (is_resumed or status.state not in FINAL_STATES):
+    if status.has_exploded and not diverged_ok and is_continued:
         raise RequestError(
             "this run cannot continue from its saved θ, which has exploded. "
             f"The first sign was that {'. Also, '.join(status.warnings)}. To start a new run, edit the program or add "
@@ -175,18 +177,22 @@ def _continue_earlier_job(client: RunClient, diverged_ok: bool) -> None:
         )
     if is_resumed:
         client.resume(status.job_id)
-    elif status.state in FINAL_STATES:
+    if not is_continued:
         log.warning(
             "this run has already ended (%s), so the program gets the saved θ. To train again, add --name NEW",
             status.reason,
         )
+    elif status.version:
+        log.warning("the saved run continues. To start a new run instead, add --name NEW")
 
 
 def _wait_for_exits(leader: Leader, client: RunClient, program: Program, version: ProgramVersion) -> None:
     exits: dict[int, Exit] = {}
+    progress = ProgressLog(client)
     while len(exits) < program.workers:
         version.note_running()
         wait_until(lambda: False, leader.check, _POLL_INTERVAL_S)
+        progress.poll()
         for rank, member in leader.roster.members().items():
             if member.program != program.id:
                 raise RequestError(

@@ -6,6 +6,8 @@ import logging
 from typing import Any
 
 from paramserver.client.connection.client import FINAL_STATES
+from paramserver.client.progress.terminal import progress_line
+from paramserver.client.progress.view import View
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.snapshots.snapshot import theta_of
 from paramserver.tabular.saved_model import THETA_FILE, write_theta
@@ -47,8 +49,11 @@ def export_from_server(client: RunClient, version: ProgramVersion, is_interrupte
     client.mark_warnings_seen(status)
     theta, theta_version = client.pull(status.job_id, file=version.prepare_result())
     entries |= {"version": theta_version, "theta_sha256": theta_sha256(theta), "warnings": [*status.warnings]}
-    version.finish_result(theta, status.table_rows, entries | {"status": _outcome(entries["status"], status.cause)})
+    outcome = _outcome(entries["status"], status.cause)
+    version.finish_result(theta, status.table_rows, entries | {"status": outcome})
     _make_latest(version)
+    log.warning("%s", progress_line(View(status), outcome))
+    _log_warnings(version)
     return entries
 
 
@@ -87,6 +92,7 @@ def export_from_snapshot(version: ProgramVersion, is_interrupted: bool) -> dict[
         _log_warnings(version)
         return {}
     _make_latest(version)
+    _log_warnings(version)
     return entries
 
 
@@ -99,7 +105,6 @@ def _make_latest(version: ProgramVersion) -> None:
     version.make_latest()
     file = version.run / version.theta_file.name
     log.warning("θ of version %d is in %s", result_entry(version.result, "version"), file)
-    _log_warnings(version)
 
 
 def _log_warnings(version: ProgramVersion) -> None:
