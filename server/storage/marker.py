@@ -7,12 +7,12 @@ import json
 from pathlib import Path
 
 from paramserver.wire.errors import StateError
-from paramserver.wire.versions import STATE_FORMAT
+from paramserver.wire.versions import STATE_FORMAT, VERSION
 
 
-def marker_text(starts: int) -> str:
-    """Return the content of the marker after this number of starts."""
-    body = {"format": STATE_FORMAT, "starts": starts}
+def marker_text(starts: int, written_by: str = VERSION) -> str:
+    """Return the content of the marker after this number of starts, the last of them by version `written_by`."""
+    body = {"format": STATE_FORMAT, "written_by": written_by, "starts": starts}
     return json.dumps({**body, "sha256": hashlib.sha256(json.dumps(body).encode()).hexdigest()}) + "\n"
 
 
@@ -24,8 +24,10 @@ def read_marker(marker: Path) -> int:
     """
     text = marker.read_bytes()
     try:
-        starts = json.loads(text)["starts"]
-        is_intact = text == marker_text(starts).encode()
+        fields = json.loads(text)
+        starts = fields["starts"]
+        # A marker that has overwritten a longer one is padded with spaces.
+        is_intact = text.rstrip(b" ") == marker_text(starts, fields["written_by"]).encode()
     except (ValueError, KeyError, TypeError):
         is_intact = False
     if not is_intact:

@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import argparse
-import io
 import json
 import os
-import re
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
-import zipfile
 from contextlib import chdir
 from pathlib import Path
 
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 from paramserver.wire.versions import PROTOCOL
 from tests.formats import baseline, samples
-from tests.formats.fixtures import ALL, EXPECTED_FILE, FIXTURES, PROTOCOL_BASELINE, Fixture, kept_files
+from tests.formats.fixtures import (
+    ALL,
+    EXPECTED_FILE,
+    FIXTURES,
+    PROTOCOL_BASELINE,
+    ROOT,
+    Fixture,
+    kept_files,
+    without_machine,
+)
 
-ROOT = Path(__file__).resolve().parents[2]
 COMPUTATIONS = ROOT / "tests/wire/protocol_versions"
 
 
@@ -55,27 +59,6 @@ def renew_fixture(fixture: Fixture) -> None:
         files = {EXPECTED_FILE: (json.dumps(fixture.write(stored), indent=2) + "\n").encode()}
         files |= {file.relative_to(stored).as_posix(): file.read_bytes() for file in kept_files(stored)}
     replace_folder(fixture.folder, {name: without_machine(name, data, project) for name, data in files.items()})
-
-
-def without_machine(name: str, data: bytes, project: Path) -> bytes:
-    """Return a file without the paths and the name of this machine. Exit if they are in a file with a checksum."""
-    host = rb"(?<= on )%s\b" % re.escape(socket.gethostname()).encode()
-    if name.endswith(("origin.json", "result.json", ".jsonl")):
-        data = re.sub(host, b"host", data.replace(bytes(project), b"/project"))
-    content = data
-    if zipfile.is_zipfile(io.BytesIO(data)):
-        with zipfile.ZipFile(io.BytesIO(data)) as archive:
-            content = b"".join(map(archive.read, archive.namelist()))
-    for text in (
-        str(project),
-        str(ROOT),
-        f"@{socket.gethostname()}",
-        f'"{socket.gethostname()}',
-        os.environ[KEY_VARIABLE],
-    ):
-        if text.encode() in content:
-            sys.exit(f"{name} contains {text}, which must not be committed")
-    return data
 
 
 def main() -> None:

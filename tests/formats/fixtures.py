@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import io
 import json
+import os
 import re
 import shutil
+import socket
+import sys
 import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from paramserver.wire.security.keys import KEY_VARIABLE
 from paramserver.wire.versions import MODEL_FORMAT, PROTOCOL, STATE_FORMAT
 from tests.formats import samples
 
+ROOT = Path(__file__).resolve().parents[2]
 FIXTURES = Path(__file__).with_name("fixtures")
 PROTOCOL_BASELINE = FIXTURES / f"protocol-{PROTOCOL}"
 EXPECTED_FILE = "expected.json"
@@ -55,6 +61,27 @@ def kept_files(folder: Path) -> list[Path]:
     return sorted(file for file in files if {*file.relative_to(folder).parts}.isdisjoint(NOT_KEPT))
 
 
+def without_machine(name: str, data: bytes, project: Path) -> bytes:
+    """Return a file without the paths and the name of this machine. Exit if they are in a file with a checksum."""
+    host = rb"(?<= on )%s\b" % re.escape(socket.gethostname()).encode()
+    if name.endswith(("origin.json", "result.json", ".jsonl")):
+        data = re.sub(host, b"host", data.replace(bytes(project), b"/project"))
+    content = data
+    if zipfile.is_zipfile(io.BytesIO(data)):
+        with zipfile.ZipFile(io.BytesIO(data)) as archive:
+            content = b"".join(map(archive.read, archive.namelist()))
+    for text in (
+        str(project),
+        str(ROOT),
+        f"@{socket.gethostname()}",
+        f'"{socket.gethostname()}',
+        os.environ[KEY_VARIABLE],
+    ):
+        if text.encode() in content:
+            sys.exit(f"{name} contains {text}, which must not be committed")
+    return data
+
+
 def shape_of(folder: Path) -> set[str]:
     """Return the names of all files, JSON keys and tensors, with the types of their values but not the values."""
     shape = set()
@@ -73,7 +100,10 @@ def _content(file: Path) -> Any:
         return [json.loads(line) for line in data.splitlines() if line]
     if file.suffix in (".safetensors", ".snapshot"):
         header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
-        metadata = {key: json.loads(text) for key, text in header.pop("__metadata__", {}).items()}
+        metadata = {
+            key: text if key == "written_by" else json.loads(text)
+            for key, text in header.pop("__metadata__", {}).items()
+        }
         return {f"{name} {entry['dtype']} {len(entry['shape'])}d": "" for name, entry in header.items()} | metadata
     if zipfile.is_zipfile(file):
         with zipfile.ZipFile(file) as archive:

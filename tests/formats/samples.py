@@ -134,7 +134,7 @@ def server_on(state: Path) -> Iterator[tuple[Cluster, Control]]:
 
 
 @contextmanager
-def _anonymous() -> Iterator[None]:
+def anonymous() -> Iterator[None]:
     with patch("getpass.getuser", return_value="user"), patch("socket.gethostname", return_value="host"):
         yield
 
@@ -153,7 +153,7 @@ def write_models(folder: Path) -> dict[str, Any]:
     return expected | {"own": predictions(result.model)}
 
 
-@_anonymous()
+@anonymous()
 def write_runs(folder: Path) -> dict[str, Any]:
     """Write the runs `finished` and `unfinished` of the same job; return the predictions of each."""
     result = train(folder / "finished")
@@ -171,7 +171,7 @@ def write_runs(folder: Path) -> dict[str, Any]:
     return {"finished": predictions(result.model), "unfinished": predictions(ps.load(folder / "unfinished"))}
 
 
-@_anonymous()
+@anonymous()
 def write_script(folder: Path) -> dict[str, Any]:
     """Write the `state` of a server that has run the PyTorch script, and a local `run` of it; return its weights."""
     with server_on(folder / "state") as (_, control):
@@ -182,7 +182,7 @@ def write_script(folder: Path) -> dict[str, Any]:
     return {"weights": loop_weights()}
 
 
-@_anonymous()
+@anonymous()
 def write_server(folder: Path) -> dict[str, Any]:
     """Write the `state` of a server that is killed with finished, running and waiting jobs; return their results."""
     with server_on(folder / "state") as (cluster, control):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from safetensors import safe_open
 
 import paramserver as ps
 from paramserver.launch.ranks.environment import Group
@@ -40,9 +42,9 @@ def other_version(source: Path, file: str, offset: int | None, target: Path = OL
     if offset is None:
         (target / file).unlink()
         return f"{target} has no format number{reads}"
-    fields["format"] += offset
+    fields |= {"format": fields["format"] + offset, "written_by": "7.8.9"}
     (target / file).write_text(json.dumps(fields), encoding="utf-8")
-    return f"{target} has format {fields['format']}{reads}"
+    return f"{target} has format {fields['format']}{reads} the version that wrote it (paramserver 7.8.9)"
 
 
 def old_run(offset: int | None = -1, target: Path = OLD) -> str:
@@ -73,7 +75,7 @@ def unchanged(folder: Path = OLD) -> Iterator[None]:
 )
 def test_python_refuses_a_model_or_a_run(use: Callable[[], object], source: Path, offset: int | None) -> None:
     sentence = other_version(source, FORMAT_FILE, offset)
-    with unchanged(), pytest.raises(RequestError, match=sentence):
+    with unchanged(), pytest.raises(RequestError, match=re.escape(sentence)):
         use()
 
 
@@ -99,14 +101,14 @@ def test_a_command_refuses_a_run(command: str, capsys: pytest.CaptureFixture[str
 def test_a_plot_refuses_a_run() -> None:
     plot = pytest.importorskip("paramserver.lab.plot")
     sentence = old_run()
-    with unchanged(), pytest.raises(RequestError, match=sentence):
+    with unchanged(), pytest.raises(RequestError, match=re.escape(sentence)):
         plot.read_without_model(OLD)
 
 
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_rank_refuses_a_run_without_recording_its_failure_there(rank: int) -> None:
     sentence = old_run()
-    with unchanged(), pytest.raises(RequestError, match=sentence):
+    with unchanged(), pytest.raises(RequestError, match=re.escape(sentence)):
         launch_job(Launch(OLD, Group(rank=rank, world_size=2)), samples.table_job(), Path.cwd(), None)
 
 
@@ -125,7 +127,7 @@ def test_a_default_directory_of_another_version_is_skipped(command: str, name: s
     with unchanged(Path("runs", name)):
         assert run_cli(*command.split()) == (7 if name == "fails" else 0)
     (new,) = Path("runs").glob(f"*/{FORMAT_FILE}")
-    assert json.loads(new.read_bytes()) == {"kind": "run", "format": STATE_FORMAT}
+    assert json.loads(new.read_bytes()) == {"kind": "run", "format": STATE_FORMAT, "written_by": ps.__version__}
 
 
 def test_a_folder_without_a_model_or_a_run_is_not_another_version() -> None:
@@ -153,7 +155,7 @@ def test_a_server_refuses_a_backup_and_leaves_its_key_there(cluster: Cluster, of
 @pytest.mark.parametrize("use", [StateDirectory, keep_only_snapshots])
 def test_a_state_directory_is_neither_opened_nor_cleaned(use: Callable[[Path], object]) -> None:
     sentence = other_version(SERVER.folder / "state", MARKER_FILE, -1)
-    with unchanged(), pytest.raises(RequestError, match=sentence):
+    with unchanged(), pytest.raises(RequestError, match=re.escape(sentence)):
         use(OLD)
 
 
@@ -163,3 +165,28 @@ def test_a_cache_entry_of_another_format_is_not_used(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(cache, "CACHE_FORMAT", 0)
     cache.entry("formats", None, made.append)
     assert len(made) == 2
+
+
+def test_models_runs_and_state_name_the_installed_version() -> None:
+    samples.train(Path("run")).save("model")
+    for file in (Path("model", FORMAT_FILE), Path("run", FORMAT_FILE), Path("run/state", MARKER_FILE)):
+        assert json.loads(file.read_bytes())["written_by"] == ps.__version__
+    with safe_open(max(Path("run/state").glob("*.safetensors")), "numpy") as snapshot:
+        assert snapshot.metadata()["written_by"] == ps.__version__
+
+
+def test_a_model_of_a_later_version_loads_unless_it_has_a_new_setting() -> None:
+    other_version(MODELS.folder / "hashed", FORMAT_FILE, 0)
+    ps.load(OLD)
+    job = json.loads((OLD / "job.json").read_bytes())
+    job["train"]["added_later"] = 1
+    (OLD / "job.json").write_text(json.dumps(job), encoding="utf-8")
+    with pytest.raises(RequestError, match=r"(?s)added_later.*paramserver 7\.8\.9"):
+        ps.load(OLD)
+
+
+def test_a_refusal_repeats_only_what_looks_like_a_version() -> None:
+    OLD.mkdir()
+    (OLD / FORMAT_FILE).write_text(json.dumps({"format": 0, "written_by": "1\x1b[2J"}), encoding="utf-8")
+    with pytest.raises(RequestError, match="use the version that wrote it, or train"):
+        ps.load(OLD)

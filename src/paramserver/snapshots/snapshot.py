@@ -33,7 +33,7 @@ from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
 from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.tensors.tensor_file import Header, file_pieces, make_header, view_tensors
-from paramserver.wire.versions import STATE_FORMAT, check_format
+from paramserver.wire.versions import STATE_FORMAT, VERSION, check_format, describe_writer
 
 _PARSE_ERRORS = ValueError, KeyError, TypeError, RecursionError, StopIteration, ParseError
 
@@ -130,7 +130,8 @@ class Snapshot:
 
     def _header(self, arrays: Mapping[str, Array], theta_hash: str) -> Header:
         record = self._record() | {"theta_sha256": theta_hash}
-        header = make_header(arrays, {"format": str(STATE_FORMAT), "snapshot": json.dumps(record)})
+        metadata = {"format": str(STATE_FORMAT), "written_by": VERSION, "snapshot": json.dumps(record)}
+        header = make_header(arrays, metadata)
         if len(header.data) > MAX_READABLE_HEADER_BYTES:
             raise JobError(
                 f"the job's statistics and scores take {len(header.data) / 1e6:,.0f} MB, but a snapshot has room for "
@@ -205,15 +206,17 @@ def parse(content: Content) -> Snapshot:
         written = int(metadata["format"])
     except _PARSE_ERRORS as error:
         raise StateError(f"not a snapshot: {error!r}") from None
+    written_by = metadata.get("written_by")
     # A snapshot has its own number, because it also travels between clients and servers.
-    check_format("the file", "state", written)
+    check_format("the file", "state", written, written_by)
     try:
         snapshot = _from_record(json.loads(metadata["snapshot"]), arrays)
         if differing := array_signatures(arrays) ^ array_signatures(snapshot._arrays()):
             raise ValueError(f"the array {min(differing)[0]!r} does not fit the job")
     except JobError as error:
         raise StateError(
-            f"this version of paramserver cannot read its job: {error}; start the version that wrote it, or a newer one"
+            f"this version of paramserver cannot read its job: {error}; start {describe_writer(written_by)}, or a "
+            "newer one"
         ) from None
     except ValidationError as error:
         # Report only the count if there are many errors: formatting thousands takes far more memory than the file.

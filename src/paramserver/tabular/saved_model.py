@@ -27,14 +27,14 @@ from paramserver.system.mapped_files import content_of
 from paramserver.system.new_files import atomically, remove_unfinished
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import RequestError
+from paramserver.wire.errors import JobError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.progress import reading
 from paramserver.wire.tensors.embeddings import load_tensors
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.overwrites import unchanged
 from paramserver.wire.tensors.tensor_file import file_pieces, make_header
-from paramserver.wire.versions import check_folder
+from paramserver.wire.versions import advice_on_writer, check_folder
 
 JOB_FILE = "job.json"
 DATA_FILE = "data.json"
@@ -103,8 +103,13 @@ def _translate_read_errors(folder: Path) -> Iterator[None]:
             f"{folder} has no trained model: {Path(error.filename or THETA_FILE).name} is missing. Give the run "
             "directory of a finished run, or a directory that result.save has written"
         ) from None
+    except JobError as error:
+        # A later version may have added a setting without changing the format.
+        raise JobError(f"{error}{advice_on_writer(folder)}") from None
     except (OSError, ValueError, KeyError, TypeError, RecursionError, ParseError) as error:
-        raise RequestError(f"{folder} has no readable model: {safe_error_text(error)}") from None
+        raise RequestError(
+            f"{folder} has no readable model: {safe_error_text(error)}{advice_on_writer(folder)}"
+        ) from None
 
 
 def read_tensors(path: Path) -> dict[str, Array]:

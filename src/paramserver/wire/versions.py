@@ -1,19 +1,24 @@
 """The version of the protocol and of every stored format, and the checks that refuse all other versions.
 
-Nothing converts between versions. CONTRIBUTING.md says when to raise a number, and `tests/formats` notices if it was
-forgotten.
+CONTRIBUTING.md says when to raise a number, and `tests/formats` notices if it was forgotten. Models that a release has
+saved must stay readable. Nothing else is converted between versions.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
 from paramserver.system.new_files import write_text
 from paramserver.wire.errors import ProtocolError, StateError
+
+#: The version of the package, as in pyproject.toml. The installed metadata would be wrong in a process that outlives
+#: an upgrade.
+VERSION = "0.1.0"
 
 #: What processes send each other, and what a worker computes for a job.
 PROTOCOL = 17
@@ -24,15 +29,15 @@ MODEL_FORMAT = 4
 
 #: Run directories, state directories and backups, with everything in them: snapshots, logs, the lists of jobs and keys,
 #: and the states of scripts. It is separate from `MODEL_FORMAT`, so that saved models outlive changes to the server.
-STATE_FORMAT = 11
+STATE_FORMAT = 12
 
 #: Converted data in the cache: its files, and the interpretation of cells. Entries of another format are not used.
 CACHE_FORMAT = 14
 
-#: Says what a saved model or a run directory is, and in which format, as in `{"kind": "model", "format": 4}`.
+#: Describes a saved model or a run directory, as in `{"kind": "model", "format": 4, "written_by": "0.1.0"}`.
 FORMAT_FILE = "format.json"
 
-#: Marks a state directory, and has the key `format` too.
+#: Marks a state directory, and has the keys `format` and `written_by` too.
 MARKER_FILE = "server.json"
 
 Kind = Literal["model", "run", "state"]
@@ -60,19 +65,32 @@ def check_protocol(peer: str, protocol: int | None) -> None:
     )
 
 
-def check_format(name: object, kind: Kind, number: object) -> None:
+def check_format(name: object, kind: Kind, number: object, written_by: object) -> None:
     """Refuse something stored in another format; `number` is None if it has none.
 
     Raises:
-        StateError: with `name`, both formats, and what the user can do.
+        StateError: with `name`, both formats, the version that wrote it, and what the user can do.
     """
     if number == _format_of(kind):
         return
     has = f"format {number}" if isinstance(number, int) else "no format number"
     raise StateError(
         f"{name} has {has}, but this version of paramserver reads only format {_format_of(kind)} and has changed "
-        f"nothing: use the version that wrote it, or {_ALTERNATIVES[kind]}"
+        f"nothing: use {describe_writer(written_by)}, or {_ALTERNATIVES[kind]}"
     )
+
+
+def describe_writer(written_by: object) -> str:
+    """Return a phrase for the version that a file names as its writer. The file may be damaged or hostile."""
+    if isinstance(written_by, str) and re.fullmatch(r"[\w.+!-]{1,40}", written_by, re.ASCII):
+        return f"the version that wrote it (paramserver {written_by})"
+    return "the version that wrote it"
+
+
+def advice_on_writer(folder: Path) -> str:
+    """Return a sentence to add to an error about a model or a run, if another version wrote it; else nothing."""
+    written_by = _read_fields(folder / FORMAT_FILE).get("written_by", VERSION)
+    return "" if written_by == VERSION else f". Try {describe_writer(written_by)}"
 
 
 def check_folder(folder: Path) -> None:
@@ -88,10 +106,9 @@ def check_folder(folder: Path) -> None:
         return
     fields = _read_fields(folder / FORMAT_FILE)
     looks_like_run = not is_model or os.path.exists(folder / "history.jsonl")
-    if fields.get("kind", "run" if looks_like_run else "model") == "run":
-        check_format(f"the run in {folder}", "run", fields.get("format"))
-    else:
-        check_format(f"the model in {folder}", "model", fields.get("format"))
+    is_run = fields.get("kind", "run" if looks_like_run else "model") == "run"
+    kind: Kind = "run" if is_run else "model"
+    check_format(f"the {kind} in {folder}", kind, fields.get("format"), fields.get("written_by"))
 
 
 def check_state_directory(folder: Path) -> None:
@@ -101,16 +118,17 @@ def check_state_directory(folder: Path) -> None:
         StateError: see `check_format`.
     """
     if "format" in (fields := _read_fields(folder / MARKER_FILE)):
-        check_format(f"state directory {folder}", "state", fields["format"])
+        check_format(f"state directory {folder}", "state", fields["format"], fields.get("written_by"))
 
 
 def write_format(folder: Path, kind: Literal["model", "run"]) -> None:
-    """Record the format of a folder, before any other file is written to it.
+    """Record the format of a folder and this version, before any other file is written to it.
 
     Raises:
         OSError: if that fails.
     """
-    write_text(folder / FORMAT_FILE, json.dumps({"kind": kind, "format": _format_of(kind)}) + "\n")
+    fields = {"kind": kind, "format": _format_of(kind), "written_by": VERSION}
+    write_text(folder / FORMAT_FILE, json.dumps(fields) + "\n")
 
 
 def _format_of(kind: Kind) -> int:

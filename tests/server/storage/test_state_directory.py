@@ -15,6 +15,7 @@ from safetensors import safe_open
 from safetensors.numpy import load_file
 
 import paramserver.snapshots.snapshot as snapshot_module
+from paramserver.server.storage.marker import marker_text, read_marker
 from paramserver.server.storage.state_directory import TERMS_PER_START, StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
@@ -170,13 +171,25 @@ def test_a_flipped_bit_anywhere_in_the_marker_file_is_detected(tmp_path: Path) -
         refused_untouched(tmp_path, "is damaged|reads only format")
 
 
+def test_an_upgrade_on_a_full_disk_keeps_the_marker_readable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise StateError("the disk is full")
+
+    marker = tmp_path / "server.json"
+    marker.write_text(marker_text(3, "0.0.1.dev123456"), encoding="utf-8")
+    monkeypatch.setattr(StateDirectory, "write_file", fail)
+    with opened(tmp_path):
+        assert read_marker(marker) == 4
+    assert "dev123456" not in marker.read_text(encoding="utf-8")
+
+
 def test_a_newer_format_is_refused_and_not_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(6))
         monkeypatch.setattr(snapshot_module, "STATE_FORMAT", 999)
         directory.save(snapshot(7))
     monkeypatch.undo()
-    refused_untouched(tmp_path, "has format 999, but this version")
+    refused_untouched(tmp_path, r"has format 999, but this version.*\(paramserver \d")
 
 
 def test_a_new_job_replaces_the_previous_one_and_never_falls_back_to_it(tmp_path: Path) -> None:
