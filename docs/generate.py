@@ -107,7 +107,7 @@ def _page() -> str:
     """Return the page, with new text between each pair of marks."""
     text = PAGE.read_text(encoding="utf-8")
     for name, section in (SECTIONS | {"privacy": PrivacySection}).items():
-        header = "key", "type", "default", "allowed", "used by", "changes", "meaning"
+        header = "key", "stability", "type", "default", "allowed", "used by", "changes", "meaning"
         text = _replace(text, f"keys of {name}", _table(header, _rows(name, section)))
     header = (
         "name",
@@ -190,7 +190,9 @@ def _rows(name: str, section: type[SettingsSection]) -> Iterator[tuple[str, ...]
             default = "by optimizer"
         changes = declared.changes.value + ("; `set`" if declared.can_set else "")
         allowed = ", ".join([*choices, *_bounds(field)])
-        yield f"`{key}`", types, default, allowed, _used_by(key, declared), changes, _description(section, key)
+        stability = "provisional" if declared.is_provisional else "stable"
+        used_by = _used_by(key, declared)
+        yield f"`{key}`", stability, types, default, allowed, used_by, changes, _description(section, key)
 
 
 def _job(use: str, is_private: bool) -> Job:

@@ -14,6 +14,10 @@ from paramserver.cli.app import GROUPS, create_app
 CLI_PAGE = Path(__file__).resolve().parent / "cli.md"
 _MARK = "<!-- commands -->\n"
 
+#: A later release may change or remove these commands, and these options of the others. See docs/stability.md.
+PROVISIONAL_COMMANDS = {"demo", "plan", "check", "dashboard", "logs", "backup", "restore"}
+PROVISIONAL_OPTIONS = {"launch": ["--shards", "--continue-from", "--hang-limit"], "train": ["--dashboard"]}
+
 
 def cli_page() -> str:
     """Return the page, with new text after its mark."""
@@ -30,6 +34,7 @@ def _paragraphs(name: str, command: Any, described: dict[str, str]) -> Iterator[
     """Describe a command. `described` has the last text of each option, which is not repeated."""
     yield f"### `{name}`"
     yield inspect.cleandoc(command.help)
+    yield _stability(name)
     new, repeated = [], []
     rows = [_row(parameter) for parameter in command.params if not parameter.hidden]
     for option, text in rows:
@@ -41,6 +46,13 @@ def _paragraphs(name: str, command: Any, described: dict[str, str]) -> Iterator[
     yield "\n".join(new + [f"- {', '.join(repeated)}: as above."] * bool(repeated))
     for word, subcommand in getattr(command, "commands", {}).items():
         yield from _paragraphs(f"{name} {word}", subcommand, described)
+
+
+def _stability(name: str) -> str:
+    if name in PROVISIONAL_COMMANDS:
+        return "**Provisional.**"
+    options = ", ".join(f"`{option}`" for option in PROVISIONAL_OPTIONS.get(name, ()))
+    return f"**Stable.** Provisional options: {options}." if options else "**Stable.**"
 
 
 def _row(parameter: Any) -> tuple[str, str]:

@@ -11,7 +11,8 @@ from tests.support.reference import check_examples, needs_framework, public_name
 
 
 def test_the_reference_lists_every_public_name_once() -> None:
-    assert sorted(PUBLIC_NAME.findall(REFERENCE.read_text(encoding="utf-8"))) == sorted(public_names())
+    listed = PUBLIC_NAME.findall(REFERENCE.read_text(encoding="utf-8"))
+    assert sorted(name for name, _stability in listed) == sorted(public_names())
 
 
 @pytest.mark.parametrize("name", [name for name in public_names() if not needs_framework(name)])

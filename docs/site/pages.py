@@ -23,8 +23,8 @@ LANGUAGES = {".py": "python", ".proto": "protobuf", ".toml": "toml", ".yml": "ya
 #: A block of code, which stays as it is, or the target of a link into the repository, without its anchor.
 _LINK = re.compile(r"```.*?```|(?<=\]\()(?P<target>[^)\s#:]+)(?=[)#])", re.DOTALL)
 
-#: A line of the reference that the site replaces by the documentation of this name.
-PUBLIC_NAME = re.compile(r"^- `(paramserver\.[\w.]+)`$", re.MULTILINE)
+#: A line of the reference that the site replaces by the documentation of this name. It also gives the stability.
+PUBLIC_NAME = re.compile(r"^- `(paramserver\.[\w.]+)` \((stable|provisional)\)$", re.MULTILINE)
 
 
 def place_of(path: Path) -> Path:
@@ -74,7 +74,7 @@ def markdown_of(path: Path) -> str:
     if path.suffix in LANGUAGES:
         return f"{title}``````{LANGUAGES[path.suffix]}\n{text}``````\n"
     if path == REFERENCE:
-        return PUBLIC_NAME.sub(r"```{eval-rst}\n.. public:: \1\n```", text)
+        return PUBLIC_NAME.sub(r"`\1` is **\2**.\n\n```{eval-rst}\n.. public:: \1\n```", text)
     return text + navigation() if path == README else text
 
 

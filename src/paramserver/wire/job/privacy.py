@@ -21,14 +21,14 @@ class PrivacySection(SettingsSection):
     """Differential privacy for each row of the training data, see docs/privacy.md."""
 
     #: Standard deviation of the noise, as a multiple of `clip`: the noise multiplier.
-    noise: float = setting(..., RESULT, JOB | ALL_METHODS, SERVER, ge=0.1, le=1000)
+    noise: float = setting(..., RESULT, JOB | ALL_METHODS, SERVER, is_provisional=True, ge=0.1, le=1000)
     # The bounds keep the noise within the range of float32.
     #: Maximum norm of the gradient of one row.
-    clip: float = setting(1.0, RESULT, JOB | ALL_METHODS, SERVER, ge=1e-6, le=10**6)
+    clip: float = setting(1.0, RESULT, JOB | ALL_METHODS, SERVER, is_provisional=True, ge=1e-6, le=10**6)
     #: The δ of the guarantee; must be below 1 / rows.
-    delta: float = setting(1e-5, RESULT, JOB | ALL_METHODS, SERVER, gt=0, lt=1)
+    delta: float = setting(1e-5, RESULT, JOB | ALL_METHODS, SERVER, is_provisional=True, gt=0, lt=1)
     #: All possible labels of a classifier, since the data would reveal a rare one. Not needed for PyTorch and JAX.
-    classes: list[Any] = setting([], RESULT, JOB | ALL_METHODS, SERVER)
+    classes: list[Any] = setting([], RESULT, JOB | ALL_METHODS, SERVER, is_provisional=True)
 
     @field_validator("classes", mode="before")
     @classmethod

@@ -97,6 +97,7 @@ class Declaration:
     modes: tuple[str, ...]
     can_set: bool
     is_option: bool
+    is_provisional: bool
     reasons: Mapping[Kind, str]
 
     def why_refused(self, kind: Kind) -> str:
@@ -119,6 +120,7 @@ def setting(
     modes: tuple[str, ...] = MODES,
     can_set: bool = False,
     is_option: bool = False,
+    is_provisional: bool = False,
     why_not: Mapping[Kind, str] | None = None,
     **bounds: Any,
 ) -> Any:
@@ -133,13 +135,14 @@ def setting(
         modes: the modes in which the key has an effect.
         can_set: whether `paramserver set` can change the key while the job runs.
         is_option: whether the key belongs only to the optimizers that list it.
+        is_provisional: whether a later release may change or remove the key. A new key begins as provisional.
         why_not: the reason for refusing the key, by kind, where the general reason does not fit.
         bounds: as for `pydantic.Field`.
     """
     if unknown := set(modes) - set(MODES):
         raise TypeError(f"a key is declared for the mode {min(unknown)!r}, but the modes are {', '.join(MODES)}")
     field = Field(default, **bounds)
-    field.metadata.append(Declaration(changes, kinds, reader, modes, can_set, is_option, why_not or {}))
+    field.metadata.append(Declaration(changes, kinds, reader, modes, can_set, is_option, is_provisional, why_not or {}))
     return field
 
 
