@@ -14,6 +14,8 @@ with = $(VENV)/.extras $(addprefix $(VENV)/.with-,$(1) $(WITH))
 
 # Slow tests are clustered, so the process that finishes first takes over tests from the other.
 PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
+# What `make test` runs. `make test-rest` has the other folders.
+CORE_TESTS := tests/server tests/worker tests/client tests/pull_push tests/recovery
 # The markers of tests that have a target of their own.
 SEPARATE := compose or kubernetes or slurm or windows or gpu
 
@@ -55,8 +57,8 @@ $(VENV)/.with-%: $(VENV)/.extras
 demo: $(VENV)/.ready ### show what a parameter server does: 1 server and 4 workers as processes (under a minute)
 	$(BIN)/paramserver demo
 
-test: $(call with,test) ### run the main tests (four minutes on two cores); WITH=pytorch adds those of PyTorch
-	$(PYTEST)
+test: $(call with,test) ### test the server, workers, client, pull and push, and recovery (two minutes on two cores)
+	$(PYTEST) $(CORE_TESTS)
 
 PROTOCOL = $(shell sed -n 's/^PROTOCOL = //p' src/paramserver/wire/versions.py)
 check: $(call with,lint) ### lint, check types, and compare the .proto with its baseline
@@ -77,7 +79,7 @@ JOB ?= examples/chaos.toml
 chaos: $(call with,test) ### train JOB (a job file or a script) twice, once with 50 kill -9, and compare the bits
 	$(BIN)/python -m tests.chaos $(JOB) --kills 50
 
-test-rest: $(call with,test lint notebooks pytorch) ## directly after `make test`: run the tests that it skipped, and those marked ci
+test-rest: $(call with,test lint notebooks pytorch) ## directly after `make test`: run all other tests that are not marked long
 	$(PYTEST) -ra --durations=25 -m 'not (long or $(SEPARATE))' --skip-passed
 
 # Many long tests sit idle until a timeout, so a third process keeps the cores busy.
@@ -111,7 +113,7 @@ constraints: ## update constraints.txt to the newest libraries that pyproject.to
 	    pyproject.toml --all-extras $(addprefix --group ,$(GROUPS))
 
 # uv can choose the oldest versions, and pip cannot. Old libraries cause deprecation warnings in newer ones.
-oldest: ## the main tests with the oldest libraries that pyproject.toml allows
+oldest: ## the quick tests of all folders, with the oldest libraries that pyproject.toml allows
 	$(PYTHON) -m venv --clear .venv-oldest
 	.venv-oldest/bin/python -m pip install --quiet uv
 	set -e; export VIRTUAL_ENV=$$PWD/.venv-oldest; uv=.venv-oldest/bin/uv; \
