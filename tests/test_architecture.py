@@ -117,6 +117,19 @@ def test_a_package_imports_only_the_layers_below_it(package: str) -> None:
     assert not wrong, "\n".join(sorted({*wrong}))
 
 
+def test_the_core_names_upper_layers_only_through_the_hooks_that_the_architecture_lists() -> None:
+    naming = [
+        path
+        for package in _CORE | {"client"}
+        for path in sources(package)
+        if re.search(r'"paramserver\.[\w.]+:\w', path.read_text(encoding="utf-8"))
+    ]
+    assert naming == [PACKAGE / "models/built_in.py"]
+    hooks = re.findall(r"^([A-Z_]+) = ", naming[0].read_text(encoding="utf-8"), re.MULTILINE)
+    page = (ROOT / "docs/architecture.md").read_text(encoding="utf-8")
+    assert re.findall(r"^\| `([A-Z_]+)` \|", page, re.MULTILINE) == hooks
+
+
 def test_imports_have_no_cycle() -> None:
     TopologicalSorter(ALLOWED).prepare()
     TopologicalSorter({name: {*imports(path)} & MODULES.keys() for name, path in MODULES.items()}).prepare()

@@ -1,1 +1,1 @@
-"""Reads data shards, computes gradients and pushes them to the server. Start with training_loop.py."""
+"""Pulls θ and pushes gradients: program_session.py for a program, and training_loop.py for a job file."""
