@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import shutil
 import subprocess
@@ -158,4 +159,5 @@ def test_the_user_sees_which_files_are_sent(folder: Path, caplog: pytest.LogCapt
     write(folder, dict.fromkeys([*images, "kaggle.json", "out/files-012345-0123abcd/model.pt"], ""))
     sent(job_in(folder))
     listed = "images/ (300 files), kaggle.json, lib/layers.py, model.py, rows.csv, settings/net.yaml"
-    assert caplog.messages == [f"sending from {folder} (0.0 MB): {listed}"]
+    [message] = caplog.messages
+    assert re.sub(r"\(\d\d(\.\d)? kB\)", "(SIZE)", message) == f"sending from {folder} (SIZE): {listed}"

@@ -102,6 +102,20 @@ def test_the_bits_are_those_of_numpy_after_a_worker_the_server_and_the_launcher_
     assert "rank 2 was killed by signal 9; it is restarted" in output
     assert "from version 20 to the saved version 10, so the next step is step 10" in output
     assert "continuing at step 10" in output
+    assert output.count("To start a new run") == 1, "the second command says so, and no restarted rank"
+
+
+@pytest.mark.ci
+def test_the_command_shows_the_progress_and_ends_with_the_loss(start: Start, tmp_path: Path) -> None:
+    waiting = "while step == 3 and not os.path.exists('go'): time.sleep(0.01)\n        server.push"
+    code = COUNTING.replace("import sys", "import os, time").replace("server.push", waiting)
+    (tmp_path / "count.py").write_text(code.replace("-UNIT}", "-UNIT}, loss=2.0**-step"), encoding="utf-8")
+    launcher = start("--program", "count.py")
+    until(lambda: "step 3/5  recent loss 0.25" in (tmp_path / "output").read_text(encoding="utf-8"), "the progress")
+    (tmp_path / "go").touch()
+    assert launcher.wait(DEADLINE_S) == 0
+    last = (tmp_path / "output").read_text(encoding="utf-8").splitlines()[-1]
+    assert last.startswith("paramserver: done       step 5/5  recent loss 0.0625")
 
 
 @pytest.mark.long
@@ -221,7 +235,10 @@ def test_ctrl_c_saves_the_parameters_and_the_same_command_loses_no_step(start: S
 @pytest.mark.ci
 def test_an_edited_program_is_a_new_run_and_undoing_the_edit_brings_the_old_one_back(tmp_path: Path) -> None:
     first = launch(tmp_path, COUNTING, "--program")
-    assert first.stderr.splitlines()[1:] == ["paramserver: θ of version 5 is in runs/count/theta.npz"]
+    lines = [line for line in first.stderr.splitlines()[1:] if not line.startswith("paramserver: train ")]
+    assert lines[0] == "paramserver: θ of version 5 is in runs/count/theta.npz"
+    assert [line.split()[1:4] for line in lines[1:]] == [["done", "step", "5/5"]]
+    assert "loss" not in first.stderr
     assert total(tmp_path) == 5
 
     edited = launch(tmp_path, COUNTING.replace("UNIT = 1.0", "UNIT = 2.0"), "--program")

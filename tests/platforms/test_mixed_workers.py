@@ -33,7 +33,7 @@ def test_two_different_kernels_in_one_job_give_one_warning_and_a_note_in_the_res
         patch.setenv("OPENBLAS_CORETYPE", "Nehalem")
         cluster.worker(control, "old", "--shards", "1")
     control.joined("new", "old")
-    _, said = cluster.run("cli", "status", "--server", control.address)
+    _, said = cluster.run("cli", "status", "--verbose", "--server", control.address)
     assert f"old: Linux x86_64, openblas Nehalem; paramserver {ps.__version__}, Python " in said
     assert f"new: Linux x86_64, {blas_name().partition(' ')[0]}" in said
     assert f"numpy {np.__version__}" in said

@@ -284,3 +284,32 @@ def test_a_job_that_ends_far_above_its_first_loss_says_that_it_diverged(
 def test_settings_that_do_not_fit_are_refused_by_name(address: str, settings: dict[str, Any], text: str) -> None:
     with pytest.raises(ps.RequestError, match=text), ranks(address, "refused", 2, **settings):
         pass
+
+
+def test_a_finished_program_shows_its_updates_and_no_fault(address: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with ranks(address, "calm", 2, updates=3) as (first, second):
+        first.step()
+        second.step()
+        assert second.begin()
+        first.step()
+        second.server.push(ONE)
+        assert not second.begin()
+    with ps.Client(address) as client:
+        until(lambda: not client.status().workers, "the ranks to leave")
+    run_cli("status", "--server", address)
+    _headline, reason, bar, _numbers = capsys.readouterr().out.splitlines()
+    assert (reason, bar.split()[1:]) == ("all 3 updates are complete", ["3/3", "updates"])
+    run_cli("jobs", "--server", address)
+    assert "3/3 updates" in capsys.readouterr().out
+
+
+def test_no_bottleneck_is_named_while_a_rank_is_absent(address: str) -> None:
+    with ranks(address, "no-bottleneck", 2) as (present, absent), ps.Client(address) as client:
+        for _ in range(3):
+            present.step()
+            absent.step()
+        assert client.status().bottleneck
+        absent.server.close()
+        until(lambda: len(client.status().workers) == 1, "the rank to leave")
+        assert not client.status().bottleneck
+        present.server.stop()

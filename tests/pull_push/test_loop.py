@@ -135,7 +135,8 @@ def test_break_stops_the_others_with_a_word_and_resume_undoes_it(
         for _ in islice(server.steps(), 2):
             server.push(ONE)
     assert other.result() == ([0, 1, 2], 2)
-    assert "rank 1: the job has ended without the push of step 2: rank 0 left its loop" in caplog.text
+    assert "rank 1: the job is stopped: rank 0 left its loop" in caplog.text
+    assert not [text for text in caplog.messages if "push" in text]
     with pytest.raises(ps.RequestError, match="paramserver resume break"):
         connect(address, "break", workers=2)
     assert run_cli("resume", "break", "--server", address) == 0

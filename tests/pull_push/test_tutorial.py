@@ -12,6 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import paramserver as ps
 from tests.support.processes.cluster import DEADLINE_S
 from tests.support.workloads.counting import in_thread
 
@@ -44,6 +45,17 @@ def test_the_readme_fits_the_line(address: str) -> None:
     run_both_ranks("line", address)
     [(reader, output)] = re.findall(r"^\$ python -c '(.*)'\n(.*)", README, re.MULTILINE)
     assert run(reader, address) == output
+
+
+@pytest.mark.ci
+def test_the_readme_recipe_for_async_counts_the_data_of_a_slow_rank_fully(address: str) -> None:
+    [call] = re.findall(r"^    (ps\.connect\(.*?\))$", README, re.MULTILINE | re.DOTALL)
+    code = re.sub(r"ps\.connect\(.*\)", call, EXAMPLES["line"])
+    # The intercepts of the ranks are 0 and 2. Without weights, the fast rank pulls the result down to about 0.5.
+    code = code.replace("(2 * x + 1)", "(2 * x + 2 * rank); import time; time.sleep(0.003 + 0.012 * rank)")
+    slow = in_thread(run, code, address, "1")
+    assert run(code, address, "0") == slow.result()
+    assert ps.read(address, "line-async")["b"] == pytest.approx(1, abs=0.25)
 
 
 @pytest.mark.ci

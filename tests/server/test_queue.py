@@ -266,6 +266,6 @@ def test_status_and_jobs_name_the_key_whatever_user_its_client_claims(team: Team
         for name, rate in (("running", 0.01), ("waiting", 0.02)):
             team.run("alice", "train", str(team.job_file(rate)), "--name", name, "--detach")
     for name in ("running", "waiting"):
-        assert "submitted by key mallory (alice@" in team.run("bob", "status", name)
+        assert "submitted by key mallory (alice@" in team.run("bob", "status", "--verbose", name)
         assert json.loads(team.run("bob", "status", name, "--json"))["key"] == "mallory"
     assert team.run("bob", "jobs").count("mallory") == 2

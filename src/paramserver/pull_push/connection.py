@@ -1,4 +1,4 @@
-"""What a program calls in its loop: `steps`, `pull` and `push`."""
+"""What a program calls in its loop: `steps`, `pull` and `push`. Start reading here."""
 
 from __future__ import annotations
 
@@ -256,10 +256,10 @@ class Connection:
         if reason := why_invalid_push(step.job, 0 if gradient is None else 1, loss is not None):
             raise RequestError(reason)
         if self._is_obsolete:
-            why = "the server has withdrawn the step" if self._source.end is None else "the job has ended"
-            if not self._source.has_ended_by_rule:
+            if self._source.end is None:
+                number = self._step_number(step.assignment)
                 self._source.warn(
-                    f"the push of step {self._step_number(step.assignment)} does not count, because {why}"
+                    f"the push of step {number} does not count, because the server has withdrawn the step"
                 )
             self._step = None
             self._yielded_at = None

@@ -74,7 +74,7 @@ def test_the_summary_of_an_idle_server_says_that_there_is_no_job() -> None:
 
 def test_the_view_shows_job_workers_and_whom_the_barrier_waits_for(status: pb.StatusResponse) -> None:
     status.seconds, earlier = 3, pb.StatusResponse(job_id="j1", seconds=1, step=3)
-    shown = text_of(render(View().after(Status(earlier)).after(Status(status))))
+    shown = text_of(render(View().after(Status(earlier)).after(Status(status)), is_verbose=True))
     for part in (
         "linear_regression · sync · 4 shards · job j1 · train",
         "7/20 steps",
@@ -90,7 +90,7 @@ def test_the_view_shows_job_workers_and_whom_the_barrier_waits_for(status: pb.St
     assert late.split() == ["w1", "0,", "2", "7", "14", "computes", "step", "7", "2.5", "s"]
     assert early.split() == ["w0", "1,", "3", "8", "16", "waits", "for", "w1", "2.4", "s"]
     status.bytes_received = status.bytes_sent = 0
-    assert "B in" not in text_of(render(View(Status(status)))), "all tensors are in shared memory"
+    assert "B in" not in text_of(render(View(Status(status)), is_verbose=True)), "all tensors are in shared memory"
 
 
 def test_the_view_lists_refusals_by_worker(status: pb.StatusResponse) -> None:
@@ -179,7 +179,7 @@ def test_a_pipe_gets_each_worker_on_one_line(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     status.workers.add(name="machine2-12345-aa95cb", state=pb.WORKER_STATE_SLOW, computing_s=1, receiving_s=3)
-    print_status(Status(status))
+    print_status(Status(status), is_verbose=True)
     assert "25/0/75/0 %  slow: steps are faster without it" in capsys.readouterr().out
 
 
@@ -242,7 +242,7 @@ def test_a_job_without_workers_says_how_to_start_one() -> None:
     alone.waiting_for.add(since_s=9.9, reason="the shard statistics of shard 0 waits")
     assert "paramserver work" not in text_of(render(View(Status(alone), "host:1")))
     alone.waiting_for[0].since_s = 10.0
-    command = "no worker has joined; start one with: paramserver work --server host:1"
+    command = "no worker has joined yet; if none is on its way, start one with: paramserver work --server host:1"
     assert command in text_of(render(View(Status(alone), "host:1")))
     assert "paramserver work" not in text_of(render(View(Status(alone))))
     two_servers = pb.StatusResponse(partitions=[{}, {"partition": 1, "address": "b:2"}])
@@ -304,3 +304,28 @@ def test_the_headline_counts_in_the_terms_of_the_job_and_says_that_it_is_paused(
         job_id="j", job_json=job, clock=[0], state=pb.JOB_STATE_STOPPED, cause=pb.CAUSE_ABANDONED
     )
     assert f" · {counted} · job j · paused" in text_of(render(View(Status(status))))
+
+
+def test_the_details_of_a_healthy_job_need_verbose(
+    status: pb.StatusResponse, capsys: pytest.CaptureFixture[str]
+) -> None:
+    status.rejected.clear()
+    status.staleness.clear()
+    late = {"superseded": 1, "fenced": 2}
+    status.MergeFrom(
+        pb.StatusResponse(key="admin", durability="snapshot", snapshot_age_s=1, rejected=late, staleness={0: 9})
+    )
+    status.workers[0].MergeFrom(pb.WorkerStatus(reasons=late, platform={"system": "openblas", "versions": "numpy 2"}))
+    details = ["key admin", "openblas", "durability", "version 7", "B in", "refused"]
+    print_status(Status(status), "host:1")
+    default = capsys.readouterr().out
+    print_status(Status(status), "host:1", is_verbose=True)
+    verbose = capsys.readouterr().out
+    assert [each for each in (*details, "staleness") if each in default] == []
+    assert [each for each in details if each not in verbose] == []
+
+
+@pytest.mark.parametrize("fields", [{}, {"snapshot_age_s": 99, "disk_error": "full"}], ids=["no state", "full disk"])
+def test_a_job_that_is_not_saved_says_so_without_verbose(status: pb.StatusResponse, fields: dict[str, object]) -> None:
+    status.MergeFrom(pb.StatusResponse(durability="not saved", **fields))
+    assert "durability: not saved" in text_of(render(View(Status(status))))

@@ -99,7 +99,7 @@ def test_the_terminal_the_plain_lines_and_the_dashboard_show_the_same_numbers() 
 
     statuses = [*map(after, range(11))]
     view, page, out = seen(*statuses), scenes.seen(*statuses), io.StringIO()
-    Console(file=out, width=200).print(render(view))
+    Console(file=out, width=200).print(render(view, is_verbose=True))
     terminal, html = out.getvalue(), workers(page, ())
     for text in (terminal, " · ".join(phrases(view))):
         assert "9250/10000" in text
@@ -110,3 +110,10 @@ def test_the_terminal_the_plain_lines_and_the_dashboard_show_the_same_numbers() 
     assert "The others wait for 60% of their time" in diagnose(page)[0].evidence
     assert "bottleneck: worker b" in terminal
     assert "The bottleneck is</b> worker b" in html
+
+
+def test_every_display_of_a_job_with_updates_counts_updates() -> None:
+    job = {"job_json": '{"train": {"updates": 900}}', "total_steps": 300}
+    statuses = status(seconds=0, step=0, version=0, **job), status(seconds=10, step=100, version=300, **job)
+    assert phrases(seen(*statuses)) == ["update 300/900", "30 updates/s", "20 s left"]
+    assert "<dt>update</dt><dd>300<small> / 900" in panels.heading(scenes.seen(*statuses))

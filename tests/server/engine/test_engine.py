@@ -418,3 +418,13 @@ def test_a_job_without_workers_says_so_once_and_mentions_its_deadline_only_after
 
 def test_a_single_step_is_not_called_steps() -> None:
     assert all_complete(Cluster().engine.job, 1).reason == "the only step is complete"
+
+
+def test_a_push_after_the_end_of_training_is_refused_but_not_counted_as_a_fault() -> None:
+    cluster = training("a", "b", mode="async", max_seconds=1)
+    cluster.finish("a")
+    cluster.now += 1
+    cluster.feed(ev.Tick())
+    assert cluster.engine.is_finishing
+    assert [each.code for each in cluster.finish("b") if isinstance(each, ev.Refuse)] == [ev.Code.SUPERSEDED]
+    assert (cluster.engine.version, cluster.engine.leases.rejected()) == (1, {})

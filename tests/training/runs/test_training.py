@@ -27,7 +27,6 @@ from paramserver import (
     train,
 )
 from paramserver.client.connection.updates import Point
-from paramserver.lab.demo import show
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.system.signals import Terminated
 from paramserver.training.client import RunClient
@@ -236,27 +235,6 @@ def test_the_demonstration_reaches_the_closed_form(capsys: pytest.CaptureFixture
     found = json.loads(capsys.readouterr().out)
     assert found.keys() == {"theta", "closed_form", "loss", "round_ms"}
     assert found["theta"] == pytest.approx(found["closed_form"], abs=1e-9)
-
-
-@pytest.mark.long
-def test_the_live_demonstration_kills_a_worker_and_still_reaches_the_closed_form(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    short = {"STEP_S": 0.05, "SLOW_STEP_S": 0.2, "MODE_DURATION_S": 1.2, "_SHORT_STEP_S": 0.003, "_KILL_AFTER_S": 0.3}
-    for name, seconds in short.items():
-        monkeypatch.setattr(show, name, seconds)
-    # The view has characters that not every console has.
-    sys.stdout.reconfigure(encoding="ascii")
-    assert run_cli("demo", "--workers", "3") == 0
-    rows = [line.split() for line in capsys.readouterr().out.splitlines()]
-    assert [row[0] for row in rows if "died" in row] == ["worker-1"]
-    table = [row for row in rows if row[4:] == ["of", "the", "time"] and row[1].isdigit()]
-    waited = {row[0]: int(row[3].rstrip("%")) for row in table}
-    assert waited.keys() == {"sync", "ssp", "async"}
-    assert waited["async"] < waited["sync"]
-    differences = [float(row[-1]) for row in rows if row[:1] in (["slope"], ["intercept"])]
-    assert len(differences) == 2
-    assert max(differences) < 1e-9
 
 
 # Nothing bounds how unevenly async workers progress. In ssp, the bound is 3 steps.

@@ -64,18 +64,18 @@ def show_demo(workers: int) -> None:
             pace = {"seconds": STEP_S, "slow_worker": workers - 1, "slow_seconds": SLOW_STEP_S}
             # Even a fast worker cannot finish its steps before the time is up.
             job = _job(workers, mode, rate, round(MODE_DURATION_S / STEP_S) + 1, MODE_DURATION_S, **pace)
-            view, _ = _train(console, cluster, client, job)
-            waited = mean(row.waiting_share for row in view.rows if row.worker.name != slow)
+            shown, view, _ = _train(console, cluster, client, job)
+            waited = mean(row.waiting_share for row in shown.rows if row.worker.name != slow)
             loss = "–" if view.loss is None else f"{view.loss:.4f}"
             table.add_row(mode, str(_pushes(view)), loss, f"{waited:.0%} of the time")
         console.print(f"\n[bold]Each mode after {MODE_DURATION_S:g} s (the loss is the error: lower is better)", table)
         console.print("Outside this demo, the server would also move shards away from the slow worker.")
         console.print(
-            f"\n[bold]4. A crash: {victim} is killed during training (kill -9), and another worker takes over its "
+            f"\n[bold]4. A crash: {victim} is killed during training (kill -9), and the others take over its "
             "shard. The mode is sync again, but now all workers are fast, and a step takes a few milliseconds."
         )
         job = _job(workers, "sync", LEARNING_RATE, STEPS, 0.0, seconds=_SHORT_STEP_S)
-        _, history = _train(console, cluster, client, job, victim)
+        _, _, history = _train(console, cluster, client, job, victim)
         theta, _ = client.pull()
     console.print("\n[bold]The result after a worker was killed, compared with the exact solution")
     print_demo(compare(theta, history))
@@ -111,8 +111,12 @@ def _modes(slow: str) -> dict[str, str]:
 
 def _train(
     console: Console, cluster: LocalCluster, client: Client, job: Job, victim: str = ""
-) -> tuple[View, list[Point]]:
-    """Show a job while it trains, and kill the worker `victim`. Return the final view and the history."""
+) -> tuple[View, View, list[Point]]:
+    """Show a job while it trains, and kill the worker `victim`.
+
+    Returns:
+        The view that stays on the screen, the view of the finished job, and its history.
+    """
     client.submit(job, name="demo")
     history: list[Point] = []
     views: list[View] = []
@@ -127,13 +131,14 @@ def _train(
                 kill(pids[victim])
         final = View(update.status)
         # Even in sync, nobody waits at the start of a step. So keep the last moment at which the most workers waited.
-        live.update(_picture(final if victim else max(reversed(views), key=_waiting_and_computing, default=final)))
+        shown = final if victim else max(reversed(views), key=_waiting_and_computing, default=final)
+        live.update(_picture(shown))
     if not console.is_terminal:
         # Add the final newline, which Rich omits.
         console.print()
     if update.state != "done":
         raise JobFailed(update.status.reason)
-    return final, history
+    return shown, final, history
 
 
 def _waiting_and_computing(view: View) -> tuple[int, int]:
