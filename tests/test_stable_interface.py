@@ -15,12 +15,21 @@ from typing import Any, Literal, get_args, get_origin
 
 import typer
 
+import paramserver as ps
 from docs.generate_cli import PROVISIONAL_COMMANDS, PROVISIONAL_OPTIONS
 from docs.site.pages import PUBLIC_NAME, REFERENCE
 from paramserver.cli.app import create_app
+from paramserver.cli.status_json import job_summary, summary
+from paramserver.client.connection.client import Checkpoint, SettingsChange
+from paramserver.client.connection.status import JobSummary, Status
+from paramserver.client.connection.updates import Point
 from paramserver.models.built_in import BUILT_IN
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import SECTIONS
 from paramserver.wire.job.setting import declarations
+from paramserver.wire.security.keys import FILE_VARIABLE, KEY_VARIABLE
+from paramserver.wire.transport.address import SERVER_VARIABLE
+from tests.formats.baseline import current_files
 
 RECORD = Path(__file__).with_name("stable_interface.txt")
 
@@ -28,6 +37,7 @@ RECORD = Path(__file__).with_name("stable_interface.txt")
 PROVISIONAL_MEMBERS = {"dashboard", "privacy", "saved", "with_classes", "with_columns", "sends_files"}
 #: Users get these objects from paramserver, and never call their constructors.
 RETURNED_CLASSES = {"Connection", "Result", "TrainedModel", "Update"}
+STATUS_FIELDS = "job_id", "name", "state", "reason", "warnings", "step", "version", "loss"
 
 
 def signature(function: Any) -> str:
@@ -43,7 +53,7 @@ def members(name: str, cls: type) -> Iterator[str]:
     for base in ours:
         names.update(re.findall(r"\bself\.(\w+)(?:: [^=\n]+)? = ", inspect.getsource(base)))
     for member in sorted(names - PROVISIONAL_MEMBERS):
-        if not member.startswith("_") or member == "__enter__":
+        if not member.startswith("_") or member in ("__enter__", "__exit__"):
             value = getattr(cls, member, None)
             is_method = inspect.isfunction(value) or inspect.ismethod(value)
             yield f"{name}.{member}{signature(value) if is_method else ''}"
@@ -97,8 +107,39 @@ def settings() -> Iterator[str]:
         )
 
 
+def results() -> Iterator[str]:
+    """Yield the keys of `--json`, and the fields of what stable calls return."""
+    yield from (f"status --json has {key}" for key in summary(Status()))
+    yield from (f"jobs --json has {key}" for key in job_summary(JobSummary(pb.JobSummary())))
+    result = ps.train("linear_regression", "builtin:linear", workers=0, run=False, progress=False)
+    yield from (f"train --json has {key}" for key in result.summary())
+    yield from (f"Status.{field}" for field in STATUS_FIELDS if hasattr(Status(), field))
+    yield from (f"{cls.__name__}{signature(cls)}" for cls in (Point, Checkpoint, SettingsChange))
+
+
+def pull_push_protocol() -> Iterator[str]:
+    """Yield each declaration with its message or service. Unlike `buf`'s baseline, these outlive a new `PROTOCOL`."""
+    scopes = ["pull_push.proto"]
+    for line in map(str.strip, current_files()["paramserver/v1/pull_push.proto"].splitlines()):
+        if line.endswith("{"):
+            scopes.append(line.removesuffix(" {"))
+        elif line == "}":
+            scopes.pop()
+        else:
+            yield ": ".join([*scopes, line])
+
+
 def stable_interface() -> list[str]:
-    return [*python_names(), *commands("paramserver", typer.main.get_command(create_app())), *settings()]
+    return [
+        *python_names(),
+        *commands("paramserver", typer.main.get_command(create_app())),
+        *settings(),
+        *results(),
+        *pull_push_protocol(),
+        SERVER_VARIABLE,
+        KEY_VARIABLE,
+        FILE_VARIABLE,
+    ]
 
 
 def test_nothing_stable_has_changed() -> None:

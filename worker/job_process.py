@@ -99,7 +99,7 @@ class _OneJob(WorkerSession):
     def _end(self, status: int) -> None:
         self.status = status
         if status == RESTART_EXIT_STATUS:
-            self.leave = pb.Leave(reason="it starts a new process for the next job", comes_back=True)
+            self.leave = pb.Leave(reason="it restarts after every job, and will join again", comes_back=True)
         if (work_task := asyncio.current_task()) is not None:
             work_task.cancel()
 

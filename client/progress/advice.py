@@ -49,7 +49,7 @@ def missing_workers(view: View) -> str:
         # Advise investigating first: if the model crashed the previous workers, it would crash a new one too.
         return f"no worker is connected any more: find out why the last ones ended, then {start}"
     if not view.rows:
-        return f"no worker has joined yet; if none is on its way, {start}"
+        return f"no worker has joined yet; if you have not already, {start}"
     workers = ", ".join(f"{row.worker.name} ({row.state})" for row in view.rows[:_MAX_LISTED_NAMES])
     shards = ", ".join(str(wait.shard) for wait in waits[:_MAX_LISTED_NAMES])
     return f"no worker takes shard {shards}; they failed, or their --shards exclude it: {workers}; {start}"

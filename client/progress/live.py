@@ -22,6 +22,7 @@ from paramserver.client.progress.words import format_count, format_seconds, owne
 _MIN_WORKERS = 4
 _MAX_DEPARTED_WORKERS = 3
 _MAX_WAITS = 3
+_MAX_LATE_WORKERS = 3
 #: Warn about a late worker only within this many seconds of its deadline. Until then, only the table shows the wait.
 _DEADLINE_WARNING_S = 30.0
 _COLOURS = {
@@ -118,7 +119,7 @@ def render(view: View, max_workers: int | None = None, is_verbose: bool = False)
 
 
 def _is_unsaved(view: View) -> bool:
-    """Return whether the job is not being saved, although it has asked for that."""
+    """Return whether the job should be saved but is not."""
     is_saved = view.status.HasField("snapshot_age_s") and not view.status.disk_error
     return not is_saved and view.setting("server", "durability") != "none"
 
@@ -161,7 +162,7 @@ def _bar(view: View) -> RenderableType:
 
 def _numbers(view: View, is_verbose: bool) -> Text:
     status = view.status
-    parts = [format_seconds(status.seconds), *view.numbers]
+    parts = [f"{format_seconds(status.seconds)} elapsed", *view.numbers]
     if is_verbose and not view.is_script:
         parts.append(f"version {status.version}")
     # Hide the traffic if it is zero, as it is when tensors go through shared memory.
@@ -174,23 +175,26 @@ def workers_table(view: View, max_workers: int | None = None, is_verbose: bool =
     """Return a row for each worker, slowest first, and for the last few that have died."""
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="dim")
     table.add_column("worker", no_wrap=True)
-    table.add_column("shards", no_wrap=True)
-    for heading in ("step", "pushes"):
+    table.add_column("rank" if view.has_ranks else "shards", no_wrap=True)
+    for heading in ("step", "pushes") if is_verbose else ("pushes",):
         table.add_column(heading, justify="right", no_wrap=True)
     has_times = any(row.seconds.total for row in view.rows)
     if has_times:
         table.add_column("comp/send/recv/wait" if is_verbose else "waited", justify="right", no_wrap=True)
     # Only this column shrinks on a narrow terminal.
     table.add_column("now")
-    table.add_column("" if view.status.state in FINAL_STATES else "time", justify="right", no_wrap=True)
+    table.add_column(
+        "" if view.status.state in FINAL_STATES and not view.dead else "time", justify="right", no_wrap=True
+    )
     for row in view.rows[:max_workers]:
         worker = row.worker
         times = [_format_time_shares(row, is_verbose)] if has_times else []
+        steps = ["–" if row.step is None else str(row.step)] if is_verbose else []
         since_s = worker.silent_s if worker.state == "silent" else worker.activity_s
         table.add_row(
             Text(worker.name + (f" ×{worker.processes}" if worker.processes > 1 else "")),
             ranges(worker.shards) or "–",
-            "–" if row.step is None else str(row.step),
+            *steps,
             str(worker.pushes),
             *times,
             _activity(row, is_verbose),
@@ -201,7 +205,8 @@ def workers_table(view: View, max_workers: int | None = None, is_verbose: bool =
     for worker in view.dead[-_MAX_DEPARTED_WORKERS:]:
         died = Text(f"died at {worker.work}" if worker.work else "died", style=_COLOURS["died"])
         times = ["–"] if has_times else []
-        counts = "–", "–", str(worker.pushes), *times
+        steps = ["–"] if is_verbose else []
+        counts = "–", *steps, str(worker.pushes), *times
         table.add_row(Text(worker.name), *counts, died, f"{time_span(worker.activity_s)} ago")
     return table
 
@@ -257,6 +262,7 @@ def _warnings(view: View) -> Iterator[str]:
     if not view.rows and status.state in ("idle", "train"):
         yield "no worker is connected"
     yield from (*status.refusals, *status.fallbacks)
+    yield from [row.lateness for row in view.rows if row.lateness][:_MAX_LATE_WORKERS]
     waits = [
         wait.reason
         for wait in status.waiting_for

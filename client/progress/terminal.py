@@ -36,7 +36,8 @@ class LineSchedule:
     def is_due(self, view: View) -> bool:
         """Return whether the state has changed, the job has advanced enough, or the last line is old."""
         pause_s = monotonic() - self._last_s
-        advance = round((view.share_done or 0.0) - self._last_share, 9)
+        # After a crash of the server, the job can go backwards.
+        advance = round(abs((view.share_done or 0.0) - self._last_share), 9)
         has_advanced = pause_s >= _MIN_LINE_INTERVAL_S and advance >= _PROGRESS_PER_LINE
         return view.state != self._last_state or has_advanced or pause_s >= _MAX_LINE_INTERVAL_S
 

@@ -44,6 +44,8 @@ _MAX_AWAITED_NAMES = 2
 
 #: A healthy job refuses pushes for these reasons: they were late, were sent twice, or their shard has moved.
 _ROUTINE_REFUSALS = {"superseded", "stale", "duplicate", "fenced"}
+#: A worker with no more late pushes than this gets no warning.
+_MIN_LATE_PUSHES = 10
 
 
 class Count(NamedTuple):
@@ -85,8 +87,19 @@ class Row(NamedTuple):
 
     @property
     def waiting_share(self) -> float:
-        """The share of its time for which the worker has waited; 0 before its first gradient."""
-        return self.seconds.waiting / (self.seconds.total or 1)
+        """The share of its time for which the worker has waited, including a wait that has not ended."""
+        current_s = self.worker.activity_s if self.worker.activity == "waits" else 0.0
+        return (self.seconds.waiting + current_s) / (self.seconds.total + current_s or 1)
+
+    @property
+    def lateness(self) -> str:
+        """A warning if most of the worker's pushes were too late to count; otherwise empty."""
+        worker = self.worker
+        for reason, setting in (("stale", "max_delay"), ("superseded", "backup_workers")):
+            late = worker.reasons.get(reason, 0)
+            if late > max(worker.pushes, _MIN_LATE_PUSHES):
+                return f"{worker.name}: {late} of {late + worker.pushes} pushes were too late to count; see {setting}"
+        return ""
 
     @property
     def state(self) -> str:

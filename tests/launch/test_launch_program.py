@@ -236,7 +236,7 @@ def test_ctrl_c_saves_the_parameters_and_the_same_command_loses_no_step(start: S
 def test_an_edited_program_is_a_new_run_and_undoing_the_edit_brings_the_old_one_back(tmp_path: Path) -> None:
     first = launch(tmp_path, COUNTING, "--program")
     lines = [line for line in first.stderr.splitlines()[1:] if not line.startswith("paramserver: train ")]
-    assert lines[0] == "paramserver: θ of version 5 is in runs/count/theta.npz"
+    assert lines[0] == "paramserver: θ after 5 updates is in runs/count/theta.npz"
     assert [line.split()[1:4] for line in lines[1:]] == [["done", "step", "5/5"]]
     assert "loss" not in first.stderr
     assert total(tmp_path) == 5

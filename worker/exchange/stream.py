@@ -229,7 +229,7 @@ class Stream:
             channel.expect_answers()
         self._data_channel = channel
         self.ports.append(port)
-        log.info("messages for %s use port %d", self.address, port)
+        log.info("messages for %s use port %d, the server's second port (--data-port)", self.address, port)
 
     async def _fall_back(self, port: int, error: OSError | None = None) -> None:
         """Report why messages stay on gRPC, both in the log and, via the server, to the job's owner."""

@@ -104,7 +104,9 @@ def _check_missing_ranks(engine: TrainingView, effects: list[Effect]) -> None:
     else:
         missing = [rank for rank, clock in enumerate(engine.clocks) if not clock]
         pushed, remedy = "pushed", ""
-        if _applies(engine) and not engine.job.train.weighted:
+        if engine.policy.max_delay:
+            pushed, remedy = "pushed in time", ". If a rank is connected but slow, raise max_delay"
+        elif _applies(engine) and not engine.job.train.weighted:
             remedy = ". To make the others wait, use sync, or updates with weighted=True"
     if missing:
         verb, data = ("has", "its") if len(missing) == 1 else ("have", "their")

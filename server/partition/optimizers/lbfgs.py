@@ -148,10 +148,10 @@ def outcome(state: LbfgsState) -> Ending | None:
     search = SearchProgress(*state.progress.tolist())
     if search.length or not search.rounds:
         return None
-    rounds = "1 round" if search.rounds == 1 else f"{search.rounds:.0f} rounds"
+    steps = "1 step" if search.rounds == 1 else f"{search.rounds:.0f} steps"
     if search.has_converged:
-        return Ending("converged", f"converged after {rounds}")
-    return Ending("stalled", f"stopped after {rounds}, because the search made little progress")
+        return Ending("converged", f"converged after {steps} of lbfgs")
+    return Ending("stalled", f"stopped after {steps}, because the search made little progress")
 
 
 def _update(

@@ -57,7 +57,7 @@ def print_result(result: Result) -> None:
     if result.privacy is not None:
         print(f"privacy: {result.privacy}")
     print(f"θ sha256 {result.theta_sha256 or '–'}")
-    print(f"run {result.run}")
+    print(f"run directory: {result.run}")
 
 
 def _coefficients(result: Result) -> str:
@@ -125,12 +125,12 @@ def print_jobs(jobs: Sequence[JobSummary]) -> None:
 
 
 def _progress(job: JobSummary) -> str:
-    if job.total_updates:
-        return f"{job.updates}/{job.total_updates} updates"
-    # A job that has converged early must not look unfinished.
-    if not job.total_steps or (job.state == "done" and job.steps < job.total_steps):
-        return str(job.steps or "–")
-    return f"{job.steps}/{job.total_steps}"
+    done, total = (job.updates, job.total_updates) if job.total_updates else (job.steps, job.total_steps)
+    unit = " updates" if job.total_updates else ""
+    # A job that is done early must not look unfinished.
+    if not total or (job.state == "done" and done < total):
+        return f"{done}{unit}" if done else "–"
+    return f"{done}/{total}{unit}"
 
 
 def print_status(status: Status, server: str = "", is_verbose: bool = False) -> None:

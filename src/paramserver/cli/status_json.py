@@ -26,7 +26,7 @@ def summary(status: Status) -> dict[str, Any]:
     `fallbacks` says which connections are slower than they could be, and what helps. `memory_bytes` is the memory of
     the server's process, and `free_memory_bytes` how much more its machine or container allows. With
     `is_loss_recent`, `loss` comes from the last pushes, and is not that of the parameters. `warnings` says why
-    the result may be poor.
+    the result may be poor. If the job's length is given in updates, `version` counts up to `total_updates`.
 
     A worker's `activity` is "computes" (`work` says what, such as "step 7"), "waits" (`waits_for` lists the workers it
     waits for, the slowest first) or "finished" (all its steps are done). `activity_s` says for how long.
@@ -49,6 +49,7 @@ def summary(status: Status) -> dict[str, Any]:
         "version": status.version,
         "step": view.step,
         "steps": None if view.is_script else status.total_steps,
+        "total_updates": view.setting("train", "updates"),
         "loss": view.loss,
         "is_loss_recent": status.is_loss_recent,
         "seconds": status.seconds,

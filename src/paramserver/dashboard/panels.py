@@ -34,7 +34,7 @@ def heading(view: Overview) -> str:
     """Return the name of the job and its most important numbers."""
     status = view.status
     facts = [owner_text(status.key, status.submitted_by), view.mode, f"server {view.server}"]
-    numbers = {}
+    numbers: dict[str, str] = {}
     if status.job_id:
         count = view.count
         total = f"<small> / {count.total:,}</small>" if count.total else ""

@@ -144,7 +144,7 @@ class Connection:
         if step.assignment.step or (step.version and not self._has_rank):
             number = self._step_number(step.assignment)
             verb = "continuing" if self._has_rank else "joining the run"
-            # `launch` gives the advice itself, and not each time that it restarts a rank.
+            # `launch` prints this advice once, so restarted ranks do not repeat it.
             advice = "" if is_launched() else f". To start a new run instead, {how_to_rename()}"
             self._source.warn(f"{verb} at step {number}{advice}")
         if not step.is_in_round:

@@ -201,7 +201,7 @@ def test_on_a_narrow_terminal_a_long_wait_does_not_squeeze_the_numbers_out(statu
         worker.failure = "the data file of this shard is missing: copy it from another machine, or leave it out"
     lines = text_of(render(View(Status(status))), width=80).splitlines()
     first = next(line for line in lines if line.startswith("w1"))
-    assert first.split()[:9] == ["w1", "0,", "2", "7", "14", "failed:", "the", "data", "file"]
+    assert first.split()[:8] == ["w1", "0,", "2", "14", "failed:", "the", "data", "file"]
     assert max(map(len, lines)) <= 80
     assert "or leave it out" in " ".join(" ".join(lines).split())
 
@@ -242,7 +242,7 @@ def test_a_job_without_workers_says_how_to_start_one() -> None:
     alone.waiting_for.add(since_s=9.9, reason="the shard statistics of shard 0 waits")
     assert "paramserver work" not in text_of(render(View(Status(alone), "host:1")))
     alone.waiting_for[0].since_s = 10.0
-    command = "no worker has joined yet; if none is on its way, start one with: paramserver work --server host:1"
+    command = "no worker has joined yet; if you have not already, start one with: paramserver work --server host:1"
     assert command in text_of(render(View(Status(alone), "host:1")))
     assert "paramserver work" not in text_of(render(View(Status(alone))))
     two_servers = pb.StatusResponse(partitions=[{}, {"partition": 1, "address": "b:2"}])
@@ -329,3 +329,17 @@ def test_the_details_of_a_healthy_job_need_verbose(
 def test_a_job_that_is_not_saved_says_so_without_verbose(status: pb.StatusResponse, fields: dict[str, object]) -> None:
     status.MergeFrom(pb.StatusResponse(durability="not saved", **fields))
     assert "durability: not saved" in text_of(render(View(Status(status))))
+
+
+@pytest.mark.parametrize(("reason", "setting"), [("stale", "max_delay"), ("superseded", "backup_workers")])
+def test_a_worker_is_named_once_most_of_its_pushes_are_late(
+    status: pb.StatusResponse, reason: str, setting: str
+) -> None:
+    status.workers[0].reasons[reason] = 16
+    assert "too late" not in text_of(render(View(Status(status))))
+    status.workers[0].reasons[reason] = 17
+    assert f"w0: 17 of 33 pushes were too late to count; see {setting}" in text_of(render(View(Status(status))))
+
+
+def test_a_job_that_goes_back_to_its_snapshot_gets_a_line() -> None:
+    assert [line.split()[2] for line in lines_of([(0, progress(900)), (2, progress(400))])] == ["900/1000", "400/1000"]

@@ -117,3 +117,8 @@ def test_every_display_of_a_job_with_updates_counts_updates() -> None:
     statuses = status(seconds=0, step=0, version=0, **job), status(seconds=10, step=100, version=300, **job)
     assert phrases(seen(*statuses)) == ["update 300/900", "30 updates/s", "20 s left"]
     assert "<dt>update</dt><dd>300<small> / 900" in panels.heading(scenes.seen(*statuses))
+
+
+def test_a_wait_counts_before_it_has_ended() -> None:
+    blocked = worker("a", 1, 0, 0, activity=pb.WORKER_ACTIVITY_WAITS, activity_s=9)
+    assert View(status(blocked)).rows[0].waiting_share == pytest.approx(0.9)

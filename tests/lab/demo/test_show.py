@@ -68,7 +68,7 @@ def workers_in(picture: str) -> list[Worker]:
     """Return the rows of the table in the order of the workers' numbers."""
     rows = sorted(re.split(r"  +", line) for line in picture.splitlines() if re.match(r"worker-\d  ", line))
     assert [row[0] for row in rows] == [f"worker-{number}" for number in range(4)], picture
-    return [Worker(row[1], int(row[3]), row[5]) for row in rows]
+    return [Worker(row[1], int(row[2]), row[4]) for row in rows]
 
 
 @pytest.mark.ci

@@ -53,7 +53,7 @@ def test_a_regression_ends_by_itself_at_the_least_squares() -> None:
     training = Training(make_job()).finish(at_once, at_once)
     engine = training.controller.engine
     rounds = min(engine.clocks)
-    assert (engine.phase, engine.reason) == ("done", f"converged after {rounds} rounds")
+    assert (engine.phase, engine.reason) == ("done", f"converged after {rounds} steps of lbfgs")
     assert rounds < 40
     whole = np.column_stack([x, np.ones(len(y))])
     least = np.mean((whole @ np.linalg.lstsq(whole, y, rcond=None)[0] - y) ** 2)

@@ -188,3 +188,14 @@ def test_a_rank_whose_data_has_run_out_is_not_missed() -> None:
         cluster.finish("1")
     assert cluster.engine.phase == "done"
     assert not warnings(cluster)
+
+
+def test_the_warning_about_a_rank_whose_pushes_are_all_too_old_names_max_delay() -> None:
+    cluster = program(2, max_delay=2)
+    for rank in "00001" * 6:
+        cluster.finish(rank)
+    cluster.now += participation.PATIENCE_S
+    cluster.feed(ev.Tick())
+    (warning,) = warnings(cluster)
+    assert warning.startswith("rank 1 has never pushed in time")
+    assert warning.endswith("raise max_delay")

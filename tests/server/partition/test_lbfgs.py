@@ -91,7 +91,7 @@ def test_nearly_dependent_features_reach_the_least_squares(
     x, y = powers(standardised)
     theta, outcome, losses = search(squared(x, labels(y)), 8)
     assert squared(x, labels(y))(theta)[0] == pytest.approx(least_squares(x, labels(y)), rel=1e-7)
-    assert outcome == f"converged after {len(losses)} rounds"
+    assert outcome == f"converged after {len(losses)} steps of lbfgs"
     assert len(losses) < 60
 
 
@@ -176,7 +176,7 @@ def test_a_wrong_gradient_is_not_reported_as_convergence() -> None:
         return value, -gradient
 
     _, outcome, losses = search(wrong, 8)
-    assert outcome == f"stopped after {len(losses)} rounds, because the search made little progress"
+    assert outcome == f"stopped after {len(losses)} steps, because the search made little progress"
 
 
 def test_gradients_of_mini_batches_are_not_reported_as_convergence() -> None:
@@ -214,7 +214,7 @@ def test_a_search_that_starts_at_the_least_squares_converges(dtype: str, is_exac
 
 def test_at_the_minimum_one_round_is_enough() -> None:
     theta, outcome, _ = search(lambda theta: (float(theta @ theta), 2 * theta), 3)
-    assert (theta.tolist(), outcome) == ([0, 0, 0], "converged after 1 round")
+    assert (theta.tolist(), outcome) == ([0, 0, 0], "converged after 1 step of lbfgs")
 
 
 def test_lbfgs_continues_from_a_copy_of_its_state_with_the_same_bits() -> None:

@@ -69,10 +69,10 @@ def show_demo(workers: int) -> None:
             loss = "–" if view.loss is None else f"{view.loss:.4f}"
             table.add_row(mode, str(_pushes(view)), loss, f"{waited:.0%} of the time")
         console.print(f"\n[bold]Each mode after {MODE_DURATION_S:g} s (the loss is the error: lower is better)", table)
-        console.print("Outside this demo, the server would also move shards away from the slow worker.")
+        console.print("The server can also move shards to faster workers, but this demo turns that off.")
         console.print(
-            f"\n[bold]4. A crash: {victim} is killed during training (kill -9), and the others take over its "
-            "shard. The mode is sync again, but now all workers are fast, and a step takes a few milliseconds."
+            f"\n[bold]4. A crash: {victim} is killed during training (kill -9). Its shard moves to another worker, "
+            "and may move again. The mode is sync, no worker is slow, and the steps are much shorter."
         )
         job = _job(workers, "sync", LEARNING_RATE, STEPS, 0.0, seconds=_SHORT_STEP_S)
         _, _, history = _train(console, cluster, client, job, victim)
@@ -92,9 +92,9 @@ def _introduction(workers: int, slow: str) -> str:
         f"Here, the model is a line, fitted to 1000 points. The exact solution is y = {line['w']:.3f} x + "
         f"{line['b']:.3f}. A server and {workers} workers now start as processes on this computer, which takes a few "
         f"seconds. A step takes {STEP_S:g} s, but {slow} is slow and needs {SLOW_STEP_S:g} s.\n\n"
-        "Watch the column [bold]now[/]: a worker either [green]computes[/] or [yellow]waits[/], and [bold]time[/] "
-        "says for how long it has done so. The column [bold]waited[/] is the share of its time that it has spent "
-        "waiting, and [bold]shards[/] lists the shards that it holds, by number."
+        'In the tables below, the column "now" shows whether a worker [green]computes[/] or [yellow]waits[/], and '
+        '"time" shows for how long. "waited" is the share of its time that it has spent waiting. Workers, shards and '
+        "steps are numbered from 0."
     )
 
 
@@ -102,7 +102,7 @@ def _modes(slow: str) -> dict[str, str]:
     return {
         "sync": f"Mode sync: all workers take each step together, so the others wait for {slow}.",
         "ssp": (
-            f"Mode ssp (stale synchronous parallel): fast workers wait only if they are more than {STALENESS} steps "
+            f"Mode ssp (stale synchronous parallel): fast workers wait once they are {STALENESS + 1} steps "
             "ahead of the slowest."
         ),
         "async": f"Mode async: no worker waits. While {slow} computes, the others keep updating the parameters.",
@@ -123,7 +123,7 @@ def _train(
     with Live(console=console, refresh_per_second=8) as live:
         for update in client.watch(check=cluster.check):
             history += update.points
-            # A job has a reason once training is over. All workers then wait for the final loss, in every mode.
+            # `status.reason` is set once training ends. All workers then wait for the final loss, in every mode.
             if update.state == "train" and not update.status.reason:
                 views.append(View(update.status))
                 live.update(_picture(views[-1]))

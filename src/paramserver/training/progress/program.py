@@ -17,7 +17,7 @@ _TIMEOUT_S = 0.5
 
 
 class ProgressLog:
-    """Logs the lines that `paramserver watch` writes to a pipe. The ranks report warnings and waits themselves."""
+    """Logs the progress line that `watch` prints when piped. The ranks report warnings and waits themselves."""
 
     def __init__(self, client: InternalClient) -> None:
         self._client = client

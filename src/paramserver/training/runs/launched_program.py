@@ -183,7 +183,7 @@ def _continue_earlier_job(client: RunClient, diverged_ok: bool) -> None:
             status.reason,
         )
     elif status.version:
-        log.warning("the saved run continues. To start a new run instead, add --name NEW")
+        log.warning("continuing the saved run. To start a new run instead, add --name NEW")
 
 
 def _wait_for_exits(leader: Leader, client: RunClient, program: Program, version: ProgramVersion) -> None:

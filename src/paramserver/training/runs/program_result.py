@@ -8,6 +8,7 @@ from typing import Any
 from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.progress.terminal import progress_line
 from paramserver.client.progress.view import View
+from paramserver.client.progress.words import format_count
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.snapshots.snapshot import theta_of
 from paramserver.tabular.saved_model import THETA_FILE, write_theta
@@ -104,7 +105,7 @@ def _outcome(state: str, cause: str) -> str:
 def _make_latest(version: ProgramVersion) -> None:
     version.make_latest()
     file = version.run / version.theta_file.name
-    log.warning("θ of version %d is in %s", result_entry(version.result, "version"), file)
+    log.warning("θ after %s is in %s", format_count(result_entry(version.result, "version"), "update"), file)
 
 
 def _log_warnings(version: ProgramVersion) -> None:
