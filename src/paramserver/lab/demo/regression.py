@@ -90,7 +90,7 @@ def print_demo(result: DemoResult) -> None:
         trained = result.theta[name]
         exact = result.closed_form[name]
         print(f"{meaning:12}{trained:20.15f}{exact:20.15f}{abs(trained - exact):12.1e}")
-    print(f"loss {result.loss:.4f}, {result.round_ms:.1f} ms per step")
+    print(f"loss {result.loss:.4f}; the median step took {result.round_ms:.1f} ms")
 
 
 def compare(theta: dict[str, Array], history: Sequence[Point]) -> DemoResult:

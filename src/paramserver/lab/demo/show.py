@@ -69,10 +69,10 @@ def show_demo(workers: int) -> None:
             loss = "–" if view.loss is None else f"{view.loss:.4f}"
             table.add_row(mode, str(_pushes(view)), loss, f"{waited:.0%} of the time")
         console.print(f"\n[bold]Each mode after {MODE_DURATION_S:g} s (the loss is the error: lower is better)", table)
-        console.print("The server can also move shards to faster workers, but this demo turns that off.")
+        console.print("Here, the slow worker kept its shard. Normally, a faster one could take it.")
         console.print(
-            f"\n[bold]4. A crash: {victim} is killed during training (kill -9). Its shard moves to another worker, "
-            "and may move again. The mode is sync, no worker is slow, and the steps are much shorter."
+            f"\n[bold]4. A crash: {victim} is killed during training (kill -9). The server then deals out the shards "
+            "again. The mode is sync, no worker is slow, and the steps are much shorter."
         )
         job = _job(workers, "sync", LEARNING_RATE, STEPS, 0.0, seconds=_SHORT_STEP_S)
         _, _, history = _train(console, cluster, client, job, victim)
