@@ -59,21 +59,10 @@ def test_two_workers_that_each_own_a_file_fit_the_line_of_all_rows(tmp_path: Pat
 def test_the_readme_is_short_and_its_ratios_are_the_measured_ones() -> None:
     assert len(README.splitlines()) <= 150
     performance = (ROOT / "docs/performance.md").read_text(encoding="utf-8")
-
-    def measured(row: str, column: int) -> str:
-        [line] = [line for line in performance.splitlines() if line.startswith(f"| {row} |")]
-        return line.split("|")[column + 1].split()[0]
-
-    assert re.findall(r"\| ([\d.]+) \|$", README, re.MULTILINE) == [
-        measured("program | 4,096", 5),
-        measured("module | 128", 5),
-        measured("1,000,000 values, `sync`", 1),
-        measured("1,000,000 values, `sync`", 2),
-        measured("1,000 values, 16 workers, `sync`", 2),
-        measured("2 × 1, real transformer, 7.2 M (6.4 M embedding), 1 Gbit/s", 3),
-        measured("1 × 2, real perceptron, 0.1 M", 3),
-        measured("linear, csv", 2),
-    ]
+    release = performance.partition("\n## Version ")[2].partition("\n## ")[0]
+    measured = re.findall(r"\| ([\d.]+) \(", release)
+    assert len(measured) == 8
+    assert re.findall(r"\| ([\d.]+) \|$", README, re.MULTILINE) == measured
 
 
 def test_the_help_cuts_off_no_summary_and_gives_flags_no_type(
