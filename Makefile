@@ -83,7 +83,7 @@ test-rest: $(call with,test lint notebooks pytorch) ## directly after `make test
 	$(PYTEST) -ra --durations=25 -m 'not (long or $(SEPARATE))' --skip-passed
 
 # Many long tests sit idle until a timeout, so a third process keeps the cores busy.
-test-all: $(call with,test lint notebooks browser frameworks) ## all tests that need no Docker, Kubernetes, Slurm, Wine or GPU, and 1,000 simulated runs (45 minutes)
+test-all: $(call with,test lint notebooks browser frameworks) ## all tests that need no Docker, Kubernetes, Slurm, Wine or GPU, and 1,000 simulated runs (an hour)
 	$(PYTEST) -n 3 -ra --durations=50 -m 'not ($(SEPARATE))' --hypothesis-profile=random
 	$(BIN)/python -m tests.simulation --seeds 1000
 	$(BIN)/python -m tests.simulation --focus each --seeds 5

@@ -161,7 +161,8 @@ def test_a_run_that_was_stopped_from_outside_continues(start: Start, tmp_path: P
 @pytest.mark.long
 def test_a_run_that_has_stopped_itself_stays_as_it_is(tmp_path: Path) -> None:
     code = COUNTING + "        if step == 2:\n            server.stop()\n"
-    assert len(launch(tmp_path, code, "--program").stderr.splitlines()) == 2
+    first_words = [line.split()[1] for line in launch(tmp_path, code, "--program").stderr.splitlines()[1:]]
+    assert [word for word in first_words if word != "train"] == ["θ", "done"]
     assert "this run has already ended" in launch(tmp_path, code, "--program").stderr
     assert total(tmp_path) == 3
     [kept] = tmp_path.glob("runs/count/programs/*/result/result.json")

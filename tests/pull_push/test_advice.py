@@ -202,7 +202,8 @@ def test_advice_on_interrupted_runs_under_launch(tmp_path: Path) -> None:
     launch(tmp_path, "--program fit.py 1")
     (tmp_path / "fail").unlink()
     output = launch(tmp_path, "--program fit.py 1")
-    assert "continuing at step 2. To start a new run instead, add --name NEW" in output
+    assert "continuing the saved run. To start a new run instead, add --name NEW" in output
+    assert "continuing at step 2" in output
     assert "result 5.0" in output
     assert launch(tmp_path, "--program --name NEW fit.py 1").count("pushed") == 5
 
