@@ -167,6 +167,8 @@ class WorkerSession:
 
     async def _receive_theta(self, work: pb.Work, payload: memoryview) -> bool:
         """Store a chunk of θ; after the last one, pull the other servers' ranges. Return whether the work can begin."""
+        if self.servers.first.is_late_duplicate(work):
+            return False
         if self._exchange is not None:
             self.servers.first.on_work(work, payload)
         elif payload.nbytes:

@@ -18,8 +18,11 @@ import pytest
 
 from paramserver.server.storage.wal_reader import acknowledged, segments
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.transport.framing import decode_server_message
+from paramserver.worker.exchange.server import Server
 from tests.simulation.focuses import Focus
 from tests.simulation.host import Host
+from tests.simulation.network import WORK_TAG, Context
 from tests.simulation.scenario import Life, Scenario, as_program, draw_job
 from tests.simulation.user import User
 from tests.simulation.world import World
@@ -460,3 +463,38 @@ def test_a_run_that_ends_during_a_pull_keeps_its_verdict() -> None:
         new_world(2).run(script)
     # An unfinished generator would raise a warning here, which is an error in the tests.
     gc.collect()
+
+
+@pytest.mark.parametrize("is_program", [False, True])
+def test_work_that_arrives_again_late_does_not_bring_old_parameters_back(
+    is_program: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The server would not notice, and could assign the next step without sending θ."""
+    send, on_work = Context.send, Server.on_work
+    sent: list[bytes] = []
+    stored_versions = []
+
+    def send_and_repeat_the_first(context: Context, item: Any) -> None:
+        send(context, item)
+        if isinstance(item, bytes) and item[:1] == WORK_TAG and decode_server_message(item)[1].nbytes:
+            sent.append(item)
+            if len(sent) == 3:
+                send(context, sent[0])
+
+    def record(server: Server, work: pb.Work, payload: memoryview) -> None:
+        on_work(server, work, payload)
+        stored_versions.append(work.version)
+
+    async def script(world: World) -> None:
+        await world.users[0].submit()
+        assert await world.users[0].watch() == "done"
+
+    monkeypatch.setattr(Context, "send", send_and_repeat_the_first)
+    monkeypatch.setattr(Server, "on_work", record)
+    job = draw_job(Random(0), replace(PLAIN, modes=("sync",)), 0, 1, "snapshot", 1)
+    life = Life(
+        as_program(job, True, Random(0), PLAIN) if is_program else job, None, math.inf, resumes=False, may_repeat=True
+    )
+    new_world(1, lives=(life,)).run(script)
+    assert len(sent) > 3
+    assert stored_versions == sorted(stored_versions)

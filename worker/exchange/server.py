@@ -77,6 +77,8 @@ class Server:
         self._mapped: SharedVector | None = None
         #: The version that the last push asked for, see `push`.
         self._prefetched: int | None = None
+        #: The version that the last complete answer named. It never falls until a job starts, or starts again.
+        self._answered_version = 0
         self.stream.destination = None
         self._values = np.empty(0)
 
@@ -136,6 +138,10 @@ class Server:
             self._mapped = self.stream.memory.receive(self._memory, part.size, part.dtype)
         return self._mapped
 
+    def is_late_duplicate(self, work: pb.Work) -> bool:
+        """Return whether a message is older than the last answer. Skip it, or it would overwrite θ with an old one."""
+        return work.version < self._answered_version
+
     def on_work(self, work: pb.Work, payload: memoryview) -> None:
         """Store one message of an answer. After the last one, the copy of the range is complete.
 
@@ -152,7 +158,7 @@ class Server:
         if work.last:
             # Stop receiving directly into θ, because the model is about to read it.
             self.stream.destination = None
-            self.version = work.version
+            self.version = self._answered_version = work.version
             # Copy θ out of shared memory, unless `_values` is a read-only view of that memory.
             if self._memory is not None and self._values.size and self._values.flags.writeable:
                 # Record the version that was actually copied, because the server may have moved on.
