@@ -28,7 +28,9 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import SECTIONS
 from paramserver.wire.job.setting import declarations
 from paramserver.wire.security.keys import FILE_VARIABLE, KEY_VARIABLE
+from paramserver.wire.security.named_keys import ROLES
 from paramserver.wire.transport.address import SERVER_VARIABLE
+from paramserver.worker.options import TRANSPORTS
 from tests.formats.baseline import current_files
 
 RECORD = Path(__file__).with_name("stable_interface.txt")
@@ -133,6 +135,8 @@ def stable_interface() -> list[str]:
     return [
         *python_names(),
         *commands("paramserver", typer.main.get_command(create_app())),
+        *(f"--role {role}" for role in ROLES),
+        *(f"--transport {transport}" for transport in TRANSPORTS),
         *settings(),
         *results(),
         *pull_push_protocol(),
