@@ -134,8 +134,8 @@ compose: $(call with,test pytorch) ## interrupt and continue jobs in Docker Comp
 	$(BIN)/python -m pytest -m compose tests/containers
 
 # The tests work in namespaces of their own, in the cluster that kubectl uses.
-kubernetes: $(call with,test) ## test examples/kubernetes, also with evictions; needs a cluster that can pull IMAGE (ten minutes)
-	$(if $(IMAGE),,$(error name an image of this repository that the cluster can pull: make kubernetes IMAGE=NAME:TAG))
+kubernetes: $(call with,test) ## test examples/kubernetes, also with evictions; needs a cluster, and an IMAGE with PyTorch (ten minutes)
+	$(if $(IMAGE),,$(error name an image of this repository with PyTorch, which the cluster can pull: make kubernetes IMAGE=NAME:TAG))
 	IMAGE=$(IMAGE) $(BIN)/python -m pytest -m kubernetes tests/containers
 
 slurm: $(call with,test pytorch) ## run the docs' batch files on a Slurm cluster that it starts on this machine; needs root (15 minutes)
