@@ -57,7 +57,7 @@ $(VENV)/.with-%: $(VENV)/.extras
 demo: $(VENV)/.ready ### show what a parameter server does: 1 server and 4 workers as processes (under a minute)
 	$(BIN)/paramserver demo
 
-test: $(call with,test) ### test the server, workers, client, pull and push, and recovery (two minutes on two cores)
+test: $(call with,test) ### test the server, workers, client, pull and push, and recovery (two or three minutes)
 	$(PYTEST) $(CORE_TESTS)
 
 PROTOCOL = $(shell sed -n 's/^PROTOCOL = //p' src/paramserver/wire/versions.py)
