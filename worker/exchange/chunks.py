@@ -63,8 +63,8 @@ async def send_chunks(stream: Stream, chunks: Chunks, frame_chunk: Callable[[int
         await stream.send_all([message])
 
 
-def read_chunk(out: Array, offset: int, payload: memoryview, codec: Codec | None) -> bool:
-    """Decode a chunk to its place in a vector, and return whether all values are finite.
+def read_chunk(out: Array, offset: int, payload: memoryview, codec: Codec | None) -> tuple[int, bool]:
+    """Decode a chunk to its place in a vector. Return the offset of its end, and whether all values are finite.
 
     Raises:
         ProtocolError: if it does not fit.
@@ -75,11 +75,11 @@ def read_chunk(out: Array, offset: int, payload: memoryview, codec: Codec | None
         # A chunk that was received in place needs no copy.
         if not np.may_share_memory(target, values):
             target[:] = values
-        return True
+        return offset + values.size, True
     count = payload.nbytes // codec.nbytes(1)
     if count == 0 or offset + count > out.size or payload.nbytes != codec.nbytes(count):
         raise ProtocolError(f"a chunk of {payload.nbytes} bytes of θ at offset {offset} does not fit")
-    return codec.decode(payload, out[offset : offset + count])
+    return offset + count, codec.decode(payload, out[offset : offset + count])
 
 
 def chunk_destination(out: Array, offset: int, nbytes: int) -> memoryview | None:

@@ -51,11 +51,15 @@ class PendingTensors:
         self._arrivals = Arrivals[Received](1 + len(remotes))
         #: The workers whose pulls are held back.
         self._held_pulls: set[str] = set()
-        #: The remote partitions that lack the first parameters.
-        self.uninitialised = {remote.partition for remote in remotes} if partition.store is None else set()
+        #: What each remote partition has last reported of the first parameters.
+        self._remote_initials = {remote.partition: pb.Initialised() for remote in remotes}
         #: Set while the first parameters have arrived here, but not everywhere.
         self._initial: ev.Initialised | None = None
-        self._remote_layouts: set[bytes] = set()
+
+    @property
+    def uninitialised(self) -> bool:
+        """Whether a remote partition lacks the first parameters that this server has, or has another worker's."""
+        return any(each.term != self._partition.initial_term for each in self._remote_initials.values())
 
     def add_gradients(self, worker: str, gradients: Sequence[Received], pulls: bool) -> None:
         """Note that gradients have arrived here, and pass on those that all other servers have reported."""
@@ -94,7 +98,8 @@ class PendingTensors:
         event = self._initial
         self._initial = None
         store = self._partition.store
-        if store is not None and any(digest not in (b"", store.layout_digest) for digest in self._remote_layouts):
+        digests = {each.layout_digest for each in self._remote_initials.values()}
+        if store is not None and digests - {store.layout_digest}:
             store.is_whole = False
             self._feed(ev.Broken("the servers have received different models: give all workers the same", "model"))
         self._inbox.put(event)
@@ -117,8 +122,7 @@ class PendingTensors:
                 if wal is not None:
                     wal.on_follower_progress(remote.partition, report.logged.safe, report.logged.error)
             case "initialised":
-                self.uninitialised.discard(remote.partition)
-                self._remote_layouts.add(report.initialised.layout_digest)
+                self._remote_initials[remote.partition] = report.initialised
                 self._start_if_initialised()
             case "bad":
                 bad = report.bad

@@ -210,18 +210,22 @@ class Categories(_message.Message):
     def __init__(self, column: _Optional[int] = ..., values: _Optional[_Iterable[str]] = ..., many: bool = ..., counts: _Optional[_Iterable[int]] = ..., rest: bool = ..., whole: bool = ..., shares: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class Layout(_message.Message):
-    __slots__ = ("tensors", "theta", "moves", "tables", "chunk_bytes")
+    __slots__ = ("tensors", "theta", "moves", "tables", "chunk_bytes", "job_id", "store_id")
     TENSORS_FIELD_NUMBER: _ClassVar[int]
     THETA_FIELD_NUMBER: _ClassVar[int]
     MOVES_FIELD_NUMBER: _ClassVar[int]
     TABLES_FIELD_NUMBER: _ClassVar[int]
     CHUNK_BYTES_FIELD_NUMBER: _ClassVar[int]
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    STORE_ID_FIELD_NUMBER: _ClassVar[int]
     tensors: _containers.RepeatedCompositeFieldContainer[Tensor]
     theta: int
     moves: bool
     tables: _containers.RepeatedCompositeFieldContainer[Table]
     chunk_bytes: int
-    def __init__(self, tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., theta: _Optional[int] = ..., moves: bool = ..., tables: _Optional[_Iterable[_Union[Table, _Mapping]]] = ..., chunk_bytes: _Optional[int] = ...) -> None: ...
+    job_id: str
+    store_id: int
+    def __init__(self, tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., theta: _Optional[int] = ..., moves: bool = ..., tables: _Optional[_Iterable[_Union[Table, _Mapping]]] = ..., chunk_bytes: _Optional[int] = ..., job_id: _Optional[str] = ..., store_id: _Optional[int] = ...) -> None: ...
 
 class Table(_message.Message):
     __slots__ = ("name", "dim", "scale", "memory")

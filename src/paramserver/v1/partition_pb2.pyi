@@ -118,20 +118,24 @@ class Lead(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., cluster: _Optional[bytes] = ..., tag: _Optional[str] = ...) -> None: ...
 
 class Following(_message.Message):
-    __slots__ = ("job_id", "versions", "port", "token", "reaches", "last_version")
+    __slots__ = ("job_id", "versions", "port", "token", "reaches", "last_version", "saved_version", "has_lost_snapshot")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     PORT_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     REACHES_FIELD_NUMBER: _ClassVar[int]
     LAST_VERSION_FIELD_NUMBER: _ClassVar[int]
+    SAVED_VERSION_FIELD_NUMBER: _ClassVar[int]
+    HAS_LOST_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     versions: _containers.RepeatedScalarFieldContainer[int]
     port: int
     token: bytes
     reaches: _containers.RepeatedScalarFieldContainer[int]
     last_version: int
-    def __init__(self, job_id: _Optional[str] = ..., versions: _Optional[_Iterable[int]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., reaches: _Optional[_Iterable[int]] = ..., last_version: _Optional[int] = ...) -> None: ...
+    saved_version: int
+    has_lost_snapshot: bool
+    def __init__(self, job_id: _Optional[str] = ..., versions: _Optional[_Iterable[int]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., reaches: _Optional[_Iterable[int]] = ..., last_version: _Optional[int] = ..., saved_version: _Optional[int] = ..., has_lost_snapshot: bool = ...) -> None: ...
 
 class Stopping(_message.Message):
     __slots__ = ()
@@ -148,7 +152,7 @@ class Released(_message.Message):
     def __init__(self) -> None: ...
 
 class Begin(_message.Message):
-    __slots__ = ("job_id", "job_json", "version", "term", "changes_json", "total_steps", "best", "source", "owner", "keeps", "most_state_bytes", "is_tentative", "tag", "result_version")
+    __slots__ = ("job_id", "job_json", "version", "term", "changes_json", "total_steps", "best", "source", "owner", "keeps", "most_state_bytes", "is_tentative", "tag", "result_version", "is_fallback")
     class Source(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         SOURCE_UNSPECIFIED: _ClassVar[Begin.Source]
@@ -178,6 +182,7 @@ class Begin(_message.Message):
     IS_TENTATIVE_FIELD_NUMBER: _ClassVar[int]
     TAG_FIELD_NUMBER: _ClassVar[int]
     RESULT_VERSION_FIELD_NUMBER: _ClassVar[int]
+    IS_FALLBACK_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
     version: int
@@ -192,7 +197,8 @@ class Begin(_message.Message):
     is_tentative: bool
     tag: str
     result_version: int
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., changes_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ..., owner: _Optional[str] = ..., keeps: _Optional[_Mapping[str, bool]] = ..., most_state_bytes: _Optional[int] = ..., is_tentative: bool = ..., tag: _Optional[str] = ..., result_version: _Optional[int] = ...) -> None: ...
+    is_fallback: bool
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., changes_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ..., owner: _Optional[str] = ..., keeps: _Optional[_Mapping[str, bool]] = ..., most_state_bytes: _Optional[int] = ..., is_tentative: bool = ..., tag: _Optional[str] = ..., result_version: _Optional[int] = ..., is_fallback: bool = ...) -> None: ...
 
 class Commit(_message.Message):
     __slots__ = ()
@@ -241,10 +247,12 @@ class Prepared(_message.Message):
     def __init__(self) -> None: ...
 
 class Initialised(_message.Message):
-    __slots__ = ("layout_digest",)
+    __slots__ = ("layout_digest", "term")
     LAYOUT_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     layout_digest: bytes
-    def __init__(self, layout_digest: _Optional[bytes] = ...) -> None: ...
+    term: int
+    def __init__(self, layout_digest: _Optional[bytes] = ..., term: _Optional[int] = ...) -> None: ...
 
 class Held(_message.Message):
     __slots__ = ("shard", "term", "step", "version", "rest_terms")

@@ -111,6 +111,11 @@ class SharedVector:
     def __del__(self) -> None:
         self.close()
 
+    @property
+    def changes(self) -> int:
+        """The number of changes that the owner has begun."""
+        return (int(self.sequence[0]) + 1) // 2
+
     def copy_whole(self, out: Array) -> int:
         """Copy one consistent version of the vector, while its owner may be changing it (a sequence lock).
 
