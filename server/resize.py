@@ -36,6 +36,12 @@ def resize(state: Path, partitions: int, load: Loader) -> None:
     with ExitStack() as stack:
         directories = [stack.enter_context(closing(StateDirectory(folder))) for folder in folders_of(state, before)]
         snapshots = newest_common_state(directories, directories[0].pop_newest(), load)
+        if snapshots and snapshots[0].version < directories[0].saved_version:
+            # Replacing the folders would delete the intact parts of the later version.
+            raise StateError(
+                f"{state} cannot be divided again, because a part of its newest snapshot is damaged or missing; "
+                f"nothing was deleted. Restore that file, or first continue the run with {before} servers"
+            )
         replace_state(state, repartition(snapshots, partitions, state.parent) if snapshots else [])
 
 

@@ -21,7 +21,7 @@ from paramserver.snapshots.snapshot import Snapshot, parse
 from paramserver.snapshots.transfer import FileReceiver
 from paramserver.system.file_writer import ScratchFile
 from paramserver.system.mapped_files import Content, content_of
-from paramserver.wire.errors import Busy, StateError
+from paramserver.wire.errors import Busy, StateError, UnreadableFile
 from paramserver.wire.job.states import name_of_end
 
 RECORDS_FILE = "jobs.json"
@@ -95,7 +95,7 @@ class JobRecords:
         """Return the records.
 
         Raises:
-            StateError: if the file is damaged.
+            StateError: if the file is damaged or cannot be read.
         """
         if self._directory is None:
             return []
@@ -104,10 +104,11 @@ class JobRecords:
             return []
         try:
             return _LIST.validate_json(file.read_bytes())
-        except (OSError, ValidationError) as error:
-            cause = error.strerror if isinstance(error, OSError) else "it is damaged"
+        except OSError as error:
+            raise UnreadableFile.of(file, error) from None
+        except ValidationError:
             raise StateError(
-                f"{file} cannot be read: {cause}. Restore it from a backup, or delete it: the server then forgets the "
+                f"{file} is damaged. Restore it from a backup, or delete it: the server then forgets the "
                 "waiting jobs, and the names and owners of the others"
             ) from None
 

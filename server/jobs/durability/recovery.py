@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine import events as ev
@@ -48,11 +49,29 @@ def read_version(directory: StateDirectory, version: int, load: Loader) -> Snaps
 def replay_log(directory: StateDirectory, snapshot: Snapshot, load: Loader, until: int | None = None) -> Snapshot:
     """Apply the log's later gradients to a snapshot, and return the new snapshot.
 
-    The result is bit-identical to the θ that was acknowledged. For `until`, see `records`.
+    The result is bit-identical to the θ that was acknowledged. If the job had saved a later version, the result has a
+    warning. For `until`, see `records`.
 
     Raises:
         StateError: if the log cannot be read.
     """
+    return note_fallback(_replayed(directory, snapshot, load, until), directory.saved_version)
+
+
+def note_fallback(snapshot: Snapshot, saved_version: int) -> Snapshot:
+    """Return the snapshot with a warning for all its readers if it is older than `saved_version`."""
+    state = snapshot.engine
+    if state is None or state.version >= saved_version or "fallback" in state.warnings:
+        return snapshot
+    text = (
+        f"a snapshot was damaged, so the job fell back to version {state.version} and lost the updates that it had "
+        "saved after that. The servers' logs name the damaged file"
+    )
+    log.warning("job %s: %s", snapshot.job_id, text)
+    return replace(snapshot, engine=state.model_copy(update={"warnings": {**state.warnings, "fallback": text}}))
+
+
+def _replayed(directory: StateDirectory, snapshot: Snapshot, load: Loader, until: int | None) -> Snapshot:
     if snapshot.engine is None:
         return snapshot
     # During the replay, the clock shows the elapsed training time.

@@ -25,7 +25,7 @@ from paramserver.snapshots.parameters import Contents, Frozen, Parameters
 from paramserver.snapshots.table_files import whole_theta
 from paramserver.system.mapped_files import Content, mapping_of, range_in
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobError, StateError
+from paramserver.wire.errors import JobError, StateError, UnreadableFile
 from paramserver.wire.job.schema import Changed, Job
 from paramserver.wire.limits import MAX_READABLE_HEADER_BYTES
 from paramserver.wire.statistics.moments import Moments
@@ -236,13 +236,18 @@ def read_metadata(file: Path) -> dict[str, Any]:
     """Return the job, its id, its changes and the engine's state as JSON, without reading the snapshot's arrays.
 
     Raises:
-        StateError: if the file is damaged.
+        UnreadableFile: if the file cannot be read.
+        StateError: if it is damaged.
     """
     try:
+        # safetensors reports every failure to open a file as a missing file.
+        file.open("rb").close()
         with safe_open(file, "numpy") as opened:
             record = json.loads(opened.metadata()["snapshot"])
         return {key: record[key] for key in ("job_id", "job", "changes", "engine")}
-    except (OSError, SafetensorError, *_PARSE_ERRORS) as error:
+    except OSError as error:
+        raise UnreadableFile.of(file, error) from None
+    except (SafetensorError, *_PARSE_ERRORS) as error:
         raise StateError(f"{file} cannot be read: {error}") from None
 
 

@@ -9,6 +9,7 @@ ParamserverError
 │   ├── NotAllowed          the caller's key does not allow it
 │   ├── RunInUse            another process trains the run in a directory
 │   └── StateError          a state directory that cannot be used, or files of another format
+│       └── UnreadableFile  a stored file that may be intact, but cannot be read now
 ├── JobFailed               the job ran and failed: exit status 1
 │   ├── JobLost             the server does not have the job
 │   ├── RolledBack          a server has lost updates, and the program cannot repeat its steps
@@ -26,6 +27,8 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable
+from pathlib import Path
+from typing import Self
 
 import grpc
 
@@ -67,6 +70,23 @@ class RunInUse(RequestError):
 
 class StateError(RequestError):
     """A state directory is in use, damaged or cannot be written, or stored files have another format."""
+
+
+class UnreadableFile(StateError):
+    """A stored file cannot be read now. It may be intact, so nothing may treat it as damaged."""
+
+    #: The file; None if the error comes from another process.
+    file: Path | None = None
+
+    @classmethod
+    def of(cls, file: Path, error: OSError) -> Self:
+        """Return the error for a file whose reading has failed."""
+        unreadable = cls(
+            f"{file} cannot be read: {error.strerror or error}; nothing was deleted. Make it readable. If its content "
+            "is lost, replace it with an empty file, which counts as damaged"
+        )
+        unreadable.file = file
+        return unreadable
 
 
 class JobFailed(ParamserverError):

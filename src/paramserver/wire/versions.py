@@ -6,6 +6,7 @@ saved must stay readable. Nothing else is converted between versions.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
@@ -112,13 +113,22 @@ def check_folder(folder: Path) -> None:
 
 
 def check_state_directory(folder: Path) -> None:
-    """Refuse a state directory or a backup of another format. The server reports a missing or damaged marker itself.
+    """Refuse a state directory or a backup of another format. The server replaces a missing or damaged marker.
 
     Raises:
         StateError: see `check_format`.
     """
-    if "format" in (fields := _read_fields(folder / MARKER_FILE)):
+    fields = _read_fields(folder / MARKER_FILE)
+    # If the checksum is right for this format, then another number in the file is only damage.
+    checksum = marker_fields(fields.get("starts"), fields.get("written_by"))["sha256"]
+    if "format" in fields and fields.get("sha256") != checksum:
         check_format(f"state directory {folder}", "state", fields["format"], fields.get("written_by"))
+
+
+def marker_fields(starts: object, written_by: object) -> dict[str, object]:
+    """Return the content of `MARKER_FILE` in this format, with its checksum."""
+    body = {"format": STATE_FORMAT, "written_by": written_by, "starts": starts}
+    return {**body, "sha256": hashlib.sha256(json.dumps(body).encode()).hexdigest()}
 
 
 def write_format(folder: Path, kind: Literal["model", "run"]) -> None:

@@ -12,7 +12,7 @@ from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.results import outcome_of, read_parameters
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_records import JobOutcome
-from paramserver.server.storage.state_directory import FINISHED_FOLDER
+from paramserver.snapshots.files import FINISHED_FOLDER
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job.states import enum_name

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 from paramserver.server.storage.wal_reader import reach, segments
 from paramserver.snapshots.files import snapshot_files, stored_jobs, tag_of
+from paramserver.snapshots.newest import read_newest
 from paramserver.snapshots.snapshot import read_metadata
 from paramserver.system.disk import sync_folder
 from paramserver.system.new_files import copy_files, write_text
@@ -102,6 +103,8 @@ class ProgramVersion(NamedTuple):
         if not self.state.exists():
             return False
         try:
+            if (newest := read_newest(self.state)) is not None and newest.version and snapshot_files(self.state):
+                return True
             for file in snapshot_files(self.state):
                 engine = read_metadata(file)["engine"]
                 if (engine and engine["version"]) or reach(0, segments(self.state, tag_of(file))):

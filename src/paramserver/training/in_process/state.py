@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from paramserver.server.controller.controller import Controller
@@ -71,7 +72,9 @@ class InProcessState:
             self._error = ""
         except (StateError, MemoryError) as error:
             if (reason := describe_snapshot_error(error)) != self._error:
-                saved = max((steps for _, steps in stored_jobs(self._directory.path)), default=0)
+                saved = 0
+                with suppress(StateError):
+                    saved = max((steps for _, steps in stored_jobs(self._directory.path)), default=0)
                 log.warning("%s; an interruption would lose the steps since the last snapshot (step %d)", reason, saved)
             self._error = reason
         self._due_at = time.monotonic() + controller.job.server.snapshot_interval_s(time.monotonic() - began)
