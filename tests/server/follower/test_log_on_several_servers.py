@@ -213,7 +213,7 @@ def test_a_follower_returns_to_the_snapshot_with_the_best_theta_of_its_coordinat
 def test_snapshots_that_some_servers_lack_are_removed(tmp_path: Path) -> None:
     directory = StateDirectory(tmp_path / "state")
     for version in (4, 6):
-        directory.save(snapshot(version))
+        directory.save(snapshot(version), common=4)
     directory.continue_from(Snapshot("j", JOB), 5)
     assert kept(directory) == [4]
     directory.continue_from(Snapshot("j", JOB), None)

@@ -253,7 +253,7 @@ def test_a_damaged_job_list_stops_the_server_and_results_are_readable_without_th
                 await ended(jobs, job_id, job())
         (tmp_path / RECORDS_FILE).write_text("[{")
         directory = StateDirectory(tmp_path)
-        with pytest.raises(StateError, match=r"jobs\.json cannot be read: it is damaged\. Restore it .* or delete it"):
+        with pytest.raises(StateError, match=r"jobs\.json is damaged\. Restore it .* or delete it"):
             JobManager(directory)
         directory.close()
         (tmp_path / RECORDS_FILE).unlink()

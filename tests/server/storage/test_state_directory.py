@@ -79,7 +79,7 @@ def test_the_last_two_snapshots_are_kept(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         files = [directory.save(snapshot(version)).file for version in range(5)]
     assert sorted(tmp_path.glob("*.safetensors")) == files[-2:]
-    assert sorted(listing(tmp_path)) == sorted([*(f.name for f in files[-2:]), "server.json"])
+    assert sorted(listing(tmp_path)) == [*(f.name for f in files[-2:]), f"newest-4-{files[-1].stem}", "server.json"]
 
 
 def test_a_flipped_bit_anywhere_is_detected_and_the_previous_snapshot_is_used(
@@ -152,23 +152,32 @@ def test_an_unrelated_directory_is_refused_and_left_unchanged(tmp_path: Path) ->
     refused_untouched(tmp_path, r"holds 'thesis.tex' and no server.json")
 
 
-def test_snapshots_without_the_marker_file_are_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_earlier_job", [False, True])
+def test_a_missing_marker_file_costs_no_result(tmp_path: Path, is_earlier_job: bool) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(7))
+        if is_earlier_job:
+            directory.clear()
     (tmp_path / "server.json").unlink()
-    refused_untouched(tmp_path, "no server.json")
+    with opened(tmp_path) as directory:
+        found = directory.read_finished("j") if is_earlier_job else directory.pop_newest()
+    assert found is not None
+    assert plain(found) == plain(snapshot(7))
 
 
-def test_a_flipped_bit_anywhere_in_the_marker_file_is_detected(tmp_path: Path) -> None:
-    with opened(tmp_path):
-        pass
-    mark = tmp_path / "server.json"
-    whole = mark.read_bytes()
+def test_a_flipped_bit_anywhere_in_the_marker_file_costs_no_result_and_repeats_no_term(tmp_path: Path) -> None:
+    with opened(tmp_path) as directory:
+        directory.save(snapshot(7))
+    marker = tmp_path / "server.json"
+    whole = marker_text(1000).encode()
     for position in range(len(whole)):
         broken = bytearray(whole)
         broken[position] ^= 1 << position % 7
-        mark.write_bytes(broken)
-        refused_untouched(tmp_path, "is damaged|reads only format")
+        marker.write_bytes(broken)
+        with opened(tmp_path) as directory:
+            assert directory.newest_version == 7
+            assert 1000 * TERMS_PER_START < directory.first_term < 2**63
+        assert marker.read_text(encoding="utf-8") == marker_text(directory.first_term // TERMS_PER_START + 1)
 
 
 def test_an_upgrade_on_a_full_disk_keeps_the_marker_readable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -218,8 +227,9 @@ def test_clearing_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
             )
             directory.clear()
         # The result is durable first. The directory is synced again when only its marker file is left.
-        assert [path for path, _ in synced] == [str(tmp_path / "finished"), str(tmp_path), str(tmp_path)]
-        assert [len(files) for _, files in synced[:2]] == [2, 2]
+        assert [path for path, _ in synced] == [str(tmp_path / "finished"), *3 * [str(tmp_path)]]
+        # The record of the newest snapshot goes before that snapshot.
+        assert [len(files) for _, files in synced[:3]] == [3, 3, 2]
         assert synced[-1][1] == ["server.json"]
         directory.save(snapshot(8))
         for where in ("pathlib.Path.unlink", "os.fsync"):
@@ -320,7 +330,7 @@ def test_every_failed_fsync_while_a_job_resumes_is_a_state_error(
                 assert "Input/output error" in str(error)  # noqa: PT017
             else:
                 break
-    assert syncs == (1 if version else 3)
+    assert syncs == (1 if version else 4)
 
 
 def fail(*_: object) -> None:

@@ -195,7 +195,7 @@ def test_a_damaged_snapshot_loses_no_logged_gradient(tmp_path: Path, caplog: pyt
 def test_a_missing_segment_is_noticed(tmp_path: Path) -> None:
     folder, _, _ = kept(tmp_path, snapshot_at=5)
     newest = max(folder.glob("*.safetensors"))
-    newest.unlink()
+    newest.write_bytes(b"")
     first, *_ = logs(folder)
     first.unlink()
     before = {file.name: file.read_bytes() for file in folder.iterdir()}

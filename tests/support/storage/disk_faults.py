@@ -6,6 +6,8 @@ import errno
 import os
 import sys
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -50,3 +52,30 @@ def flip(file: Path) -> None:
     data = bytearray(file.read_bytes())
     data[-1] ^= 1
     file.write_bytes(data)
+
+
+@contextmanager
+def unreadable(file: Path) -> Iterator[None]:
+    """Make a file fail to open, even for root, by putting a link to itself in its place."""
+    content = file.read_bytes()
+    file.unlink()
+    file.symlink_to(file.name)
+    yield
+    assert file.is_symlink(), f"{file} was deleted"
+    _replace(file, content)
+
+
+@contextmanager
+def missing(file: Path) -> Iterator[None]:
+    """Take a file away, and put it back."""
+    content = file.read_bytes()
+    file.unlink()
+    yield
+    _replace(file, content)
+
+
+def _replace(file: Path, content: bytes) -> None:
+    # A running server must never see half of the file.
+    new = file.with_name("new")
+    new.write_bytes(content)
+    new.replace(file)

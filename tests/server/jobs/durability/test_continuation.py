@@ -199,7 +199,7 @@ def test_a_job_with_a_log_continues(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     before, _ = on_two_servers(monkeypatch, job, tmp_path)
     (tmp_path / "0").rename(tmp_path / "server-0")
     # Without the last snapshot, the gradients come from the log.
-    max((tmp_path / "server-0").glob("*.safetensors")).unlink()
+    max((tmp_path / "server-0").glob("*.safetensors")).write_bytes(b"")
     continue_in(tmp_path, longer)
     (tmp_path / "server-0").rename(tmp_path / "0")
     last, _ = on_two_servers(monkeypatch, longer, tmp_path)

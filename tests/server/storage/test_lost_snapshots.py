@@ -1,0 +1,203 @@
+"""A state directory deletes nothing that it cannot replace, whether a file is unreadable, missing or damaged."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from paramserver.server.jobs.durability.recovery import replay_log
+from paramserver.server.storage.skipped import KEPT_SKIPPED, skipped_files
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.server.storage.untrusted_state import keep_only_snapshots, rewrite
+from paramserver.snapshots.files import newest_snapshots, snapshot_files, stored_jobs
+from paramserver.snapshots.snapshot import Snapshot
+from paramserver.wire.errors import StateError, UnreadableFile
+from paramserver.wire.job.methods import load_nothing
+from tests.support.storage.disk_faults import flip, missing, unreadable
+from tests.support.storage.state_directory import JOB, opened, refused_untouched, snapshot
+
+
+def save(path: Path, *versions: int, job_id: str = "j") -> list[Path]:
+    with opened(path) as directory:
+        return [directory.save(snapshot(version, job_id)).file for version in versions]
+
+
+def recovered(path: Path) -> tuple[int, list[str]]:
+    """Return the version at which a single server continues, and the topics of its warnings."""
+    with opened(path) as directory:
+        newest = directory.pop_newest()
+        assert newest is not None
+        state = replay_log(directory, newest, load_nothing).engine
+    assert state is not None
+    return state.version, [*state.warnings]
+
+
+def skipped(path: Path) -> list[str]:
+    return [file.name for file in skipped_files(path)]
+
+
+def test_an_unreadable_snapshot_is_named_and_not_taken_for_damaged(tmp_path: Path) -> None:
+    _, newest = save(tmp_path, 3, 7)
+    with unreadable(newest):
+        refused_untouched(tmp_path, f"{newest} cannot be read.*nothing was deleted")
+        for read in (newest_snapshots, stored_jobs):
+            with pytest.raises(UnreadableFile, match=newest.name):
+                read(tmp_path)
+    assert recovered(tmp_path) == (7, [])
+
+
+@pytest.mark.parametrize("fault", [missing, unreadable])
+def test_a_running_server_finds_a_snapshot_again(tmp_path: Path, fault: type) -> None:
+    with opened(tmp_path) as directory:
+        _, newest = (directory.save(snapshot(version)).file for version in (3, 7))
+        with fault(newest), pytest.raises(StateError, match=newest.name):
+            directory.restorable_ranges()
+        assert [each.version for each in directory.restorable_ranges()] == [7, 3]
+
+
+def test_a_missing_snapshot_is_named_and_can_be_put_back(tmp_path: Path) -> None:
+    _, newest = save(tmp_path, 3, 7)
+    with missing(newest):
+        refused_untouched(tmp_path, f"{newest} is missing, and the job had saved version 7")
+    assert recovered(tmp_path) == (7, [])
+
+
+def test_an_empty_file_in_place_of_a_lost_snapshot_allows_the_fallback(tmp_path: Path) -> None:
+    _, newest = save(tmp_path, 3, 7)
+    newest.unlink()
+    newest.touch()
+    assert recovered(tmp_path) == (3, ["fallback"])
+
+
+def test_a_follower_misses_only_a_snapshot_that_all_servers_have_saved(tmp_path: Path) -> None:
+    with opened(tmp_path) as directory:
+        directory.save(snapshot(1), common=0)
+        confirmed = directory.save(snapshot(3), common=1).file
+        directory.confirm()
+        directory.save(snapshot(7), common=3).file.unlink()
+    with opened(tmp_path) as directory:
+        assert (directory.confirmed_version, directory.has_lost_snapshot) == (3, False)
+    confirmed.unlink()
+    refused_untouched(tmp_path, f"{confirmed} is missing")
+
+
+def test_moving_all_snapshots_away_abandons_the_job(tmp_path: Path) -> None:
+    for file in save(tmp_path, 3, 7):
+        file.unlink()
+    save(tmp_path, 1, job_id="next")
+    assert recovered(tmp_path) == (1, [])
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+def test_a_fallback_warns_and_is_undone_by_repairing_the_file(tmp_path: Path, has_record: bool) -> None:
+    _, newest = save(tmp_path, 3, 7)
+    if not has_record:
+        next(tmp_path.glob("newest-*")).unlink()
+    flip(newest)
+    assert recovered(tmp_path) == (3, ["fallback"])
+    flip(newest)
+    assert recovered(tmp_path) == (7, [])
+
+
+def test_the_next_snapshot_sets_the_skipped_ones_aside(tmp_path: Path) -> None:
+    with opened(tmp_path) as directory:
+        older, newest = (directory.save(snapshot(version)).file for version in (3, 7))
+        content = newest.read_bytes()
+        directory.skip_after(3)
+        directory.continue_from(Snapshot("j", JOB), 3)
+        assert newest.exists()
+        new = directory.save(snapshot(4)).file
+    assert snapshot_files(tmp_path) == [older, new]
+    assert [file.read_bytes() for file in skipped_files(tmp_path)] == [content]
+    assert recovered(tmp_path) == (4, [])
+
+
+def test_a_restart_after_setting_aside_still_knows_of_the_fallback(tmp_path: Path) -> None:
+    _, newest = save(tmp_path, 3, 7)
+    flip(newest)
+    with opened(tmp_path) as directory:
+        directory.set_aside()
+    assert skipped(tmp_path) == [newest.name]
+    assert recovered(tmp_path) == (3, ["fallback"])
+    with opened(tmp_path) as directory:
+        assert directory.has_lost_snapshot
+
+
+def test_a_snapshot_that_is_put_back_too_late_is_set_aside(tmp_path: Path) -> None:
+    [file] = save(tmp_path, 7)
+    content = file.read_bytes()
+    file.unlink()
+    with opened(tmp_path) as directory:
+        file.write_bytes(content)
+        directory.begin(Snapshot("next", JOB))
+    assert skipped(tmp_path) == [file.name]
+
+
+def test_only_the_newest_skipped_snapshots_stay(tmp_path: Path) -> None:
+    damaged = []
+    for job_id in "abcdef":
+        damaged.append(save(tmp_path, 3, 7, job_id=job_id)[-1])
+        flip(damaged[-1])
+        save(tmp_path, 4, job_id=job_id)
+    assert skipped(tmp_path) == [file.name for file in damaged[-KEPT_SKIPPED:]]
+    assert len([*tmp_path.glob("skipped-*")]) == KEPT_SKIPPED
+
+
+def test_deleting_a_job_deletes_its_skipped_snapshots(tmp_path: Path) -> None:
+    flip(save(tmp_path, 3, 7)[-1])
+    save(tmp_path, 4)
+    with opened(tmp_path) as directory:
+        directory.remove_job("j")
+    assert [file.name for file in tmp_path.iterdir()] == ["server.json"]
+
+
+def test_an_unreadable_result_of_an_earlier_job_is_named_and_stays(tmp_path: Path) -> None:
+    directory = StateDirectory(tmp_path, kept_jobs=2)
+    for job_id in "ab":
+        directory.begin(snapshot(7, job_id))
+    directory.archive()
+    directory.retention_by_job = {"a": True}
+    directory.kept_jobs = 0
+    first, second = snapshot_files(tmp_path / "finished")
+    with unreadable(second):
+        directory.remove_old()
+    with unreadable(first):
+        with pytest.raises(UnreadableFile, match=first.name):
+            directory.read_finished("a")
+        directory.close()
+        refused_untouched(tmp_path, f"{first} cannot be read")
+
+
+def test_a_result_is_copied_if_the_file_system_has_no_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+
+    monkeypatch.setattr(Path, "hardlink_to", refuse)
+    with opened(tmp_path) as directory:
+        content = directory.save(snapshot(7)).file.read_bytes()
+        directory.begin(Snapshot("next", JOB))
+    assert [file.read_bytes() for file in snapshot_files(tmp_path / "finished")] == [content]
+
+
+def test_no_job_replaces_one_whose_result_cannot_be_kept(tmp_path: Path) -> None:
+    with opened(tmp_path) as directory:
+        file = directory.save(snapshot(7)).file
+        with missing(file), pytest.raises(StateError, match=f"cannot keep the last job's result {file}"):
+            directory.begin(Snapshot("next", JOB))
+    assert recovered(tmp_path) == (7, [])
+
+
+def test_the_record_follows_a_rewritten_snapshot(tmp_path: Path) -> None:
+    save(tmp_path, 3, 7)
+    (tmp_path / "server.json").unlink()
+    (tmp_path / "jobs.json").touch()
+    keep_only_snapshots(tmp_path)
+    assert not (tmp_path / "jobs.json").exists()
+    rewrite(tmp_path, lambda old: snapshot(6) if old.version == 7 else old, lambda _: None)
+    assert recovered(tmp_path) == (6, [])
+    newest = snapshot_files(tmp_path)[-1]
+    newest.unlink()
+    refused_untouched(tmp_path, f"{newest} is missing")
