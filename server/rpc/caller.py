@@ -15,7 +15,7 @@ from urllib.parse import unquote
 import grpc
 
 from paramserver.system.linux.progress import Meter, idle_timeout, normalise_ip, sockets
-from paramserver.wire.errors import NotAllowed, ParamserverError, RequestError, status_code
+from paramserver.wire.errors import NotAllowed, ParamserverError, RequestError, Unreachable, status_code
 from paramserver.wire.logs import event
 from paramserver.wire.security.certificates import TLS_NAME
 from paramserver.wire.security.named_keys import Holder, holder_of
@@ -121,6 +121,18 @@ async def abort(context: Context, error: ParamserverError) -> None:
     # collection.
     error.__traceback__ = error.__context__ = None
     await context.abort(status_code(error), text)
+
+
+async def abort_cancelled(context: Context, error: ParamserverError | None = None) -> None:
+    """End an RPC whose handler was cancelled, with `error` or else with UNAVAILABLE, which makes the caller retry.
+
+    gRPC sends no status for a cancelled handler, because it assumes that the caller has left. But the server also
+    cancels handlers, and so does a call to another server whose channel is closed. If the RPC has already ended, the
+    status goes nowhere.
+    """
+    # The call may have been aborted already.
+    with suppress(grpc.aio.UsageError):
+        await abort(context, error or Unreachable("the server has interrupted the call"))
 
 
 class AbortOnError(AbstractAsyncContextManager["AbortOnError"]):

@@ -1,6 +1,7 @@
 """Guards every RPC: checks the caller's key, protocol and limit of calls before reading a request, then its fields.
 
-It also ends the open calls of a key that is no longer valid. `TrainingService` decodes and checks its own messages.
+It also ends the open calls of a key that is no longer valid, and answers every call whose handler is cancelled.
+`TrainingService` decodes and checks its own messages.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from google.protobuf.message import DecodeError, Message
 from paramserver.server.rpc.caller import (
     AbortOnError,
     Context,
+    abort_cancelled,
     log_refusal,
     meter_of,
     named_key_of,
@@ -31,7 +33,7 @@ from paramserver.server.rpc.time_slices import slice_of
 from paramserver.server.storage.key_list import KeyList
 from paramserver.system.linux.progress import Endpoint, connections, disconnect
 from paramserver.v1.pull_push_pb2 import PushRequest
-from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError, Unreachable, status_code
+from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError, Unreachable
 from paramserver.wire.limits import LARGE_CALLS, MAX_OPEN_CALLS, MAX_OPEN_LARGE_CALLS
 from paramserver.wire.logs import warn_once
 from paramserver.wire.security.certificates import signing_key
@@ -153,12 +155,8 @@ class Guard(grpc.aio.ServerInterceptor):
                     answer = self._read_and_answer(call, handler, request, context)
                     return await (answer if call.holder is None else slice_of(call.holder.name).drive(answer))
                 except asyncio.CancelledError:
-                    if (error := self._cancelled_calls.get(task)) is None:
-                        raise
-                    task.uncancel()
-                    # The call may have been aborted already.
-                    with suppress(grpc.aio.UsageError):
-                        await context.abort(status_code(error), str(error))
+                    await abort_cancelled(context, self._cancelled_calls.get(task))
+                    raise
                 finally:
                     del self._calls[task]
                     self._cancelled_calls.pop(task, None)

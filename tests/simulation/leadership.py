@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing
 from typing import Any
 
 import grpc
@@ -21,9 +23,31 @@ class Channel:
 
     def __init__(self, network: Network, address: str) -> None:
         self.network, self.address = network, address
+        self._is_closed = False
+        #: The tasks that wait for a reply.
+        self._readers: list[asyncio.Task[Any]] = []
+
+    async def call(self, method: str, request: Any) -> AsyncIterator[Any]:
+        """Yield the replies to a call. As in gRPC, closing the channel raises `CancelledError` in their reader."""
+        assert Process.current is not None
+        async with aclosing(self.network.call(Process.current, self.address, method, request)) as replies:
+            while not self._is_closed:
+                reader = asyncio.current_task()
+                assert reader is not None
+                self._readers.append(reader)
+                try:
+                    reply = await anext(replies, None)
+                finally:
+                    self._readers.remove(reader)
+                if reply is None:
+                    return
+                yield reply
+        raise asyncio.CancelledError
 
     async def close(self) -> None:
-        pass
+        self._is_closed = True
+        for reader in self._readers:
+            reader.cancel()
 
 
 class PartitionServiceStub:
@@ -36,8 +60,7 @@ class PartitionServiceStub:
         return Call(self._channel.network, self._channel.address)
 
     def Read(self, request: pb.ReadRequest) -> StreamCall:
-        assert Process.current is not None
-        return StreamCall(self._channel.network.call(Process.current, self._channel.address, "Read", request))
+        return StreamCall(self._channel.call("Read", request))
 
 
 class Call:

@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from random import Random
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 import grpc
 
+from paramserver.server.rpc import caller
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.framing import Message, decode_server_message, frame, whole
@@ -139,7 +141,7 @@ class Network:
             raise failure("no answer")
         return connection
 
-    async def call(self, process: Process, address: str, method: str, request: Any) -> AsyncIterator[Any]:
+    async def call(self, process: Process, address: str, method: str, request: Any) -> AsyncGenerator[Any]:
         """Call the server at an address and yield its replies.
 
         Raises:
@@ -165,6 +167,9 @@ async def _serve(listener: Listener, serve: Callable[[Listener, Context], Awaita
     except grpc.aio.AbortError:
         return
     except asyncio.CancelledError:
+        # `Guard` does the same. Without it, the client gets no status.
+        with suppress(grpc.aio.AbortError):
+            await caller.abort_cancelled(context)  # type: ignore[arg-type]
         raise
     except Exception as error:
         # gRPC reports an uncaught error as UNKNOWN. Our services must never cause one.
