@@ -142,7 +142,9 @@ class AbortOnError(AbstractAsyncContextManager["AbortOnError"]):
         self._context = context
         self._kind = kind
 
-    async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+    async def __aexit__(self, _type: object, error: BaseException | None, traceback: object) -> None:
+        # gRPC keeps this frame alive after an abort, and the traceback references the request; see `abort`.
+        del traceback
         if isinstance(error, NotAllowed):
             log_refusal(self._context, self._kind, error)
         if isinstance(error, ParamserverError):

@@ -34,7 +34,7 @@ from paramserver.server.storage.key_list import KeyList
 from paramserver.system.linux.progress import Endpoint, connections, disconnect
 from paramserver.v1.pull_push_pb2 import PushRequest
 from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError, Unreachable
-from paramserver.wire.limits import LARGE_CALLS, MAX_OPEN_CALLS, MAX_OPEN_LARGE_CALLS
+from paramserver.wire.limits import LARGE_CALLS, MAX_OPEN_CALLS, MAX_OPEN_LARGE_CALLS, MAX_VIEWER_MESSAGE_BYTES
 from paramserver.wire.logs import warn_once
 from paramserver.wire.security.certificates import signing_key
 from paramserver.wire.security.keys import accepted_keys
@@ -135,9 +135,20 @@ class Guard(grpc.aio.ServerInterceptor):
         decode = handler.request_deserializer
         # Skip validation for coordinator commands: they require the server's own key and are on the hot path.
         if decode is not None and ".PartitionService/" not in details.method:
-            decode = partial(_decode, type(decode(b"")))
+            decode = partial(self._decode_within_limit, type(decode(b"")))
         make = getattr(grpc, f"{kind}_rpc_method_handler")
         return make(partial(self._call, details.method, handler), decode, handler.response_serializer)
+
+    def _decode_within_limit(self, kind: type[Message], data: bytes) -> Message:
+        # gRPC decodes a request in the task that reads it. A viewer's requests are read in the task of their call.
+        task = asyncio.current_task()
+        holder = self._calls[task].holder if task in self._calls else None
+        if holder is not None and holder.role == "viewer" and len(data) > MAX_VIEWER_MESSAGE_BYTES:
+            raise RequestError(
+                f"the key {holder.name} has the role viewer, so its messages may have at most "
+                f"{MAX_VIEWER_MESSAGE_BYTES:,} bytes, but this one has {len(data):,}"
+            )
+        return _decode(kind, data)
 
     async def _call(self, method: str, handler: Any, request: Any, context: Context) -> Any:
         task = asyncio.current_task()
@@ -153,10 +164,10 @@ class Guard(grpc.aio.ServerInterceptor):
                 self._calls[task] = call
                 try:
                     answer = self._read_and_answer(call, handler, request, context)
-                    return await (answer if call.holder is None else slice_of(call.holder.name).drive(answer))
-                except asyncio.CancelledError:
-                    await abort_cancelled(context, self._cancelled_calls.get(task))
-                    raise
+                    # An abort inside `except` would keep the handler's variables until the next garbage collection.
+                    with suppress(asyncio.CancelledError):
+                        return await (answer if call.holder is None else slice_of(call.holder.name).drive(answer))
+                    return await abort_cancelled(context, self._cancelled_calls.get(task))
                 finally:
                     del self._calls[task]
                     self._cancelled_calls.pop(task, None)

@@ -8,10 +8,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import grpc
+import psutil
 import pytest
 
 from paramserver import Client
 from paramserver.client.script import job_of
+from paramserver.server.rpc.permissions import PERMISSIONS
 from paramserver.torch.loop.replica.replica import Replica
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
@@ -22,7 +24,7 @@ from paramserver.wire.transport.features import PROTOCOL
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.support.processes.gate import slow_model
 from tests.support.processes.raw_worker import RawWorker
-from tests.support.processes.servers import start_servers
+from tests.support.processes.servers import changed_server, start_servers
 from tests.support.security.members import State, connect, files, has_result, members, upload
 from tests.support.security.named_keys import STATUS, add, call, revoke, status_with, using
 from tests.support.workloads.regression import data, job
@@ -49,6 +51,32 @@ def test_calls_without_a_request_count_against_their_key_and_end_with_it(cluster
     revoke(admin, "greedy")
     held.append(greedy.channel.stream_unary(STATUS).future(silence()))
     assert all("was revoked" in each.exception(DEADLINE_S).details() for each in held)
+
+
+def test_a_viewer_cannot_send_large_messages(cluster: Cluster) -> None:
+    (admin,) = start_servers(cluster, 1)
+    viewer, member = (connect(cluster, admin, add(admin, role, role)) for role in ("viewer", "member"))
+
+    def request(size: int) -> bytes:
+        """Return a request that is valid for every call, because all its bytes belong to an unknown field."""
+        return b"\xf8\x7f\x00" * (size // 3 - 1) + b"\xf8\x7f" + b"\x80" * (size % 3) + b"\x00"
+
+    assert call(viewer.channel, STATUS, request(64_000))[0] is grpc.StatusCode.OK
+    assert call(member.channel, STATUS, request(64_001))[0] is grpc.StatusCode.OK
+    for method in [method for method, roles in PERMISSIONS.items() if "viewer" in roles]:
+        code, details = call(viewer.channel, method, request(64_001))
+        assert code is grpc.StatusCode.INVALID_ARGUMENT
+        assert "at most 64,000 bytes, but this one has 64,001" in details
+
+
+def test_refused_messages_do_not_stay_in_memory(cluster: Cluster) -> None:
+    admin = changed_server(cluster, "import gc; gc.disable()", "--state", "state")
+    viewer = connect(cluster, admin, add(admin, "viewer", "viewer"))
+    server = psutil.Process(admin.process.pid)
+    before = server.memory_info().rss
+    for _ in range(32):
+        assert call(viewer.channel, STATUS, bytes(16 * 10**6))[0] is grpc.StatusCode.INVALID_ARGUMENT
+    assert server.memory_info().rss - before < 256 * 10**6
 
 
 def test_idle_connections_of_a_revoked_key_cannot_take_all_places(cluster: Cluster) -> None:

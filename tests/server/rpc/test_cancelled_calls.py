@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -41,11 +43,13 @@ class WaitingCall:
         port = add_port(self.server, "127.0.0.1:0")
         await self.server.start()
         self.channel = open_async_channel(f"127.0.0.1:{port}", [("grpc.max_receive_message_length", -1)])
-        self.client: Any = self.channel.stream_stream(f"/{SERVICE}/Pull")(iter([b""]))
+        self.client: Any = self.channel.unary_stream(f"/{SERVICE}/Pull")(b"")
         await self.handler
 
     async def _answer(self, _request: Any, _context: Context) -> bytes:
         self.handler.set_result(asyncio.current_task())
+        theta = np.zeros(1)
+        self.handler_variable = weakref.ref(theta)
         return await self.awaited
 
     async def _stream(self, _request: Any, _context: Context) -> AsyncIterator[bytes]:
@@ -130,6 +134,19 @@ def test_an_answer_that_the_caller_does_not_read_cannot_keep_the_server_from_sto
         await call.server.stop(0.01)
 
     run("stream_stream", cancel, 40 << 20)
+
+
+def test_a_cancelled_handler_frees_its_memory_without_the_garbage_collector() -> None:
+    async def cancel(call: WaitingCall) -> None:
+        call.awaited.cancel()
+        await asyncio.wait([call.handler.result()])
+        assert call.handler_variable() is None
+
+    gc.disable()
+    try:
+        run("unary_unary", cancel)
+    finally:
+        gc.enable()
 
 
 def lose_follower_in_first_read() -> None:
