@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -34,8 +34,8 @@ class Script:
     address = "script"
     uses_data_channel = False
 
-    def __init__(self, messages: list[pb.TrainResponse]) -> None:
-        self._messages = messages
+    def __init__(self, messages: Iterable[pb.TrainResponse]) -> None:
+        self._messages = iter(messages)
         self.said: list[pb.TrainRequest] = []
         self.last_sent = 0.0
 
@@ -47,7 +47,8 @@ class Script:
 
     async def receive(self) -> tuple[pb.TrainResponse, memoryview] | None:
         await asyncio.sleep(0)
-        return decode_server_message(encode(self._messages.pop(0))) if self._messages else None
+        message = next(self._messages, None)
+        return None if message is None else decode_server_message(encode(message))
 
 
 def work(*names: tuple[int, int, int]) -> pb.TrainResponse:
@@ -55,7 +56,7 @@ def work(*names: tuple[int, int, int]) -> pb.TrainResponse:
         pb.Assignment(kind=pb.Assignment.KIND_GRADIENT, shard=shard, term=term, step=step)
         for shard, term, step in names
     ]
-    return pb.TrainResponse(work=pb.Work(version=0, last=True, assignments=assignments))
+    return pb.TrainResponse(work=pb.Work(version=0, store_id=1, last=True, assignments=assignments))
 
 
 def followed(job: Job, *messages: pb.TrainResponse, step_s: float = math.inf) -> Script:
@@ -65,7 +66,8 @@ def followed(job: Job, *messages: pb.TrainResponse, step_s: float = math.inf) ->
         [
             pb.TrainResponse(welcome=pb.Welcome(protocol=PROTOCOL, chunk_bytes=1 << 20)),
             pb.TrainResponse(job=pb.JobStarted(job_id="j", job_json=job.to_json(), heartbeat_s=100.0)),
-            pb.TrainResponse(layout=pb.Layout(tensors=[pb.Tensor(name="w", shape=[1])])),
+            pb.TrainResponse(layout=pb.Layout(tensors=[pb.Tensor(name="w", shape=[1])], job_id="j", store_id=1)),
+            pb.TrainResponse(work=pb.Work(store_id=1), payload=np.zeros(1, job.train.dtype).tobytes()),
             *messages,
         ]
     )

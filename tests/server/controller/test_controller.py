@@ -47,7 +47,8 @@ def test_the_initial_theta_of_a_dead_worker_does_not_block_a_new_worker_of_the_s
     run = controller(Remote())
     run.feed(ev.Joined("w0"))
     # θ has arrived at this server, but not at the other one.
-    run.feed(ev.Initialised("w0", 0, run.engine.shards[0].term))
+    run.partition.initial_term = run.engine.shards[0].term
+    run.feed(ev.Initialised("w0", 0, run.partition.initial_term))
     run.feed(ev.Pulled("w0"))
     assert not run.engine.workers["w0"].assignment_count
     run.feed(ev.Left("w0", "it was killed"))

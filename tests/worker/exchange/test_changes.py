@@ -41,7 +41,8 @@ def test_a_change_is_applied_once_and_only_to_the_version_before_it() -> None:
     assert coded is not None
     assert 0 < np.abs(theta - exact).max() < np.abs(change).max() / 1000 / 6
     (server := Server(Mock())).hold(layout, own, None, changes)
-    server.version = 5
+    server.on_layout(pb.Layout())
+    server.on_work(pb.Work(version=5, last=True), own.copy().data.cast("B"))
     for _ in range(2):
         server.on_work(pb.Work(version=6, is_change=True), coded[:1000].data)
         server.on_work(pb.Work(version=6, is_change=True, offset=1000, last=True), coded[1000:].data)

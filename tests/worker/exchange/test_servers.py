@@ -21,11 +21,10 @@ async def _ignore(_message: pb.TrainResponse, _payload: memoryview) -> None:
     pass
 
 
-def holding(theta: Array, stream: Any, job_id: str = "") -> Server:
-    """Return a server whose range is all of `theta`; with `job_id`, the layout of that job has yet to arrive."""
+def holding(theta: Array, stream: Any) -> Server:
+    """Return a server whose range is all of `theta`."""
     server = Server(stream)
-    if job_id:
-        server.start_job(job_id)
+    server.on_layout(pb.Layout())
     server.hold(Layout.of({"w": theta}, "float64"), theta, None)
     return server
 
@@ -152,8 +151,8 @@ def test_a_prefetch_from_the_previous_job_is_ignored() -> None:
     """Such an answer may have several chunks that do not fit the new parameters, and may arrive before their layout."""
     chunk = pb.TrainResponse(work=pb.Work(version=9, offset=2)), np.full(2, 9.0).data.cast("B")
     last = pb.TrainResponse(work=pb.Work(version=9, offset=4, number=1, last=True)), np.full(2, 9.0).data.cast("B")
-    layout = pb.TrainResponse(layout=pb.Layout()), memoryview(b"")
-    answer = pb.TrainResponse(work=pb.Work(version=0, number=1, last=True)), np.ones(1).data.cast("B")
+    layout = pb.TrainResponse(layout=pb.Layout(job_id="next")), memoryview(b"")
+    answer = pb.TrainResponse(work=pb.Work(version=0, number=2, last=True)), np.ones(1).data.cast("B")
     theta = np.zeros(1)
 
     async def fetch() -> None:
@@ -164,7 +163,10 @@ def test_a_prefetch_from_the_previous_job_is_ignored() -> None:
             return received.pop(0)
 
         stream.receive = receive  # type: ignore[method-assign]
-        partition = holding(theta, stream, "next")
+        partition = holding(theta, stream)
+        await partition.push(pb.Push(version=8), [(0, np.ones(1))], pulls_next=True)
+        partition.start_job("next")
+        partition.hold(Layout.of({"w": theta}, "float64"), theta, None)
         await partition.pull(0, in_step=True)
         assert not received
 
