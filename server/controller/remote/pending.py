@@ -121,6 +121,11 @@ class PendingTensors:
                 # There is no log while the servers roll back to an earlier version.
                 if wal is not None:
                     wal.on_follower_progress(remote.partition, report.logged.safe, report.logged.error)
+            case "initialised" if self._engine.phase == "train":
+                # Training begins only once every server has reported the parameters of the last worker that was asked.
+                if self._partition.store is not None:
+                    self._partition.store.is_whole = False
+                self._feed(ev.Broken(f"{remote.name}: a worker has replaced the first parameters without being asked"))
             case "initialised":
                 self._remote_initials[remote.partition] = report.initialised
                 self._start_if_initialised()

@@ -11,9 +11,8 @@ from paramserver import Client
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, RequestError
 from paramserver.wire.job.schema import Job
-from paramserver.wire.transport.features import PROTOCOL
-from tests.support.processes.cluster import Array, Cluster, Control, until
-from tests.support.processes.raw_worker import RawWorker
+from tests.support.processes.cluster import Cluster, Control, until
+from tests.support.processes.manual_worker import ManualWorker
 from tests.support.processes.servers import Servers, partitioned
 from tests.support.workloads.partition_job import STEPS, slow_job
 from tests.support.workloads.regression import data, job
@@ -216,41 +215,3 @@ def test_a_push_may_request_the_next_version_and_has_no_other_effect_if_there_is
     assert (found.version, found.number) == (1, 3)
     assert np.frombuffer(values).tolist() == pytest.approx([2.85, 3.8], rel=1e-15)
     worker.close()
-
-
-class ManualWorker:
-    """A worker of two servers, driven message by message."""
-
-    def __init__(self, servers: Servers, name: str) -> None:
-        self.other = RawWorker(servers.controls[1], name, pb.Join())
-        self.other.send(join=pb.Join(protocol=PROTOCOL, worker=name, partition=1, partitions=2))
-        welcome = self.other.expect("welcome").welcome
-        self.main = RawWorker(servers.coordinator, name, pb.Join())
-        self.main.send(join=pb.Join(protocol=PROTOCOL, worker=name, partitions=2))
-        assert self.main.expect("welcome").welcome.cluster == welcome.cluster != b""
-
-    def begin(self, theta: Array) -> pb.Work:
-        self.main.pull()
-        (shard_stats,) = self.main.work()[0].assignments
-        self.main.send(shard_stats=pb.ShardStats(shard=0, term=shard_stats.term, rows=10, features=3))
-        self.main.pull()
-        (initial,) = self.main.work()[0].assignments
-        tensors = [pb.Tensor(name="w", shape=[4])]
-        for worker, values in ((self.other, theta[2:]), (self.main, theta[:2])):
-            message = pb.Initial(shard=0, term=initial.term, tensors=tensors)
-            worker.send(values.tobytes(), initial=message)
-        self.main.pull()
-        return self.main.work()[0]
-
-    def fetch(self, work: pb.Work, number: int = 0) -> Array:
-        self.other.send(pull=pb.PullWork(version=work.version, number=number))
-        found, values = self.other.work()
-        assert (found.version, list(found.assignments)) == (work.version, [])
-        return np.frombuffer(values)
-
-    def push(self, partition: int, work: pb.Work, values: Array) -> None:
-        (self.main, self.other)[partition].push(work, 0, values)
-
-    def close(self) -> None:
-        self.main.close()
-        self.other.close()
