@@ -87,8 +87,8 @@ def shape_of(folder: Path) -> set[str]:
     shape = set()
     for file in kept_files(folder):
         name = file.relative_to(folder).as_posix()
-        # Hashes, ids and serial numbers differ between samples.
-        shape |= {re.sub(r"[0-9a-f]{8,}", "#", line) for line in (name, *_shape(name, _content(file)))}
+        # Hashes, ids, serial numbers and versions differ between samples.
+        shape |= {re.sub(r"[0-9a-f]{8,}|(?<=newest-)\d+", "#", line) for line in (name, *_shape(name, _content(file)))}
     return shape
 
 
