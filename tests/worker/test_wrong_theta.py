@@ -60,7 +60,10 @@ class Worker:
 
         self.stream: Any = Script(conversation())
         if self._job.program is None:
-            asyncio.run(WorkerSession(WorkerIdentity("w"), Access.unrestricted(), self._compute).follow(self.stream))
+            session = WorkerSession(WorkerIdentity("w"), Access.unrestricted(), self._compute)
+            # After short steps, a worker sends all its gradients in one message.
+            session.runner.last_step_s = 0.0
+            asyncio.run(session.follow(self.stream))
         else:
             asyncio.run(ProgramSession(WorkerIdentity("w", program="j"), None, self).follow(self.stream))
 
@@ -168,6 +171,26 @@ def test_a_gradient_is_dropped_if_theta_has_changed_in_place(worker: Worker, seq
 
     worker.follow(messages())
     assert worker.pushed_versions == [5]
+    if worker.events:
+        refusals = [(event.code, event.step) for event in worker.events if isinstance(event, pb.Refusal)]
+        assert refusals == [(pb.Refusal.CODE_FENCED, 4)]
+
+
+@needs_shared_memory
+@pytest.mark.parametrize(("sequence", "pushes"), [(8, [2]), (10, [])], ids=["unchanged", "changed"])
+def test_gradients_in_one_message_are_dropped_if_theta_has_changed_in_place(sequence: int, pushes: list[int]) -> None:
+    worker, theta = Worker(JOB_FILE), shared_theta(4)
+    worker.meanwhile = lambda: theta.sequence.fill(sequence)
+    two_shards = work(4)
+    two_shards.work.assignments.add(kind=pb.Assignment.KIND_GRADIENT, shard=1, term=2, step=4)
+
+    def messages() -> Iterator[pb.TrainResponse]:
+        yield worker.shared_layout(theta, moves=False)
+        yield two_shards
+
+    worker.follow(messages())
+    assert [len(message.pushes.pushes) for message in worker.stream.said if message.HasField("pushes")] == pushes
+    assert worker.pushed_versions == []
 
 
 @pytest.mark.parametrize(

@@ -171,7 +171,9 @@ def test_a_rank_gets_its_result_if_a_follower_is_cut_off_during_the_last_read(cl
     settings: dict[str, Any] = {"init": {"w": np.zeros(4)}, "workers": 1, "rank": 0, "steps": 3, "learning_rate": 1}
 
     def train() -> Any:
-        with ps.connect(f"{coordinator.address},{follower.address}", "count", **settings) as server:
+        with ps.connect(
+            f"{coordinator.address},{follower.address}", "count", timeout_s=DEADLINE_S, **settings
+        ) as server:
             for _ in server.steps():
                 server.push({"w": -np.ones(4)})
             return server.pull()["w"].tolist()
