@@ -87,7 +87,9 @@ def run(kind: str, cancel: Callable[[WaitingCall], Awaitable[None]], reply_bytes
 @pytest.fixture(autouse=True)
 def _grpc_and_asyncio_log_nothing(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     yield
-    assert not [record for record in caplog.get_records("call") if record.name.startswith(("grpc", "asyncio"))]
+    records = [record for record in caplog.get_records("call") if record.name.startswith(("grpc", "asyncio"))]
+    # gRPC's queue is shared by all event loops, so it may complain about the closed loop of an earlier test.
+    assert all("PollerCompletionQueue" in record.getMessage() for record in records), records
 
 
 @pytest.mark.parametrize("kind", KINDS)
