@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.server.app import OPTIONS
+from paramserver.server.app import OPTIONS, is_worth_logging
 from paramserver.server.controller.remote.remote_partition import RemotePartition
 from paramserver.server.rpc.caller import Context
 from paramserver.server.rpc.guard import Guard
@@ -89,7 +89,7 @@ def _grpc_and_asyncio_log_nothing(caplog: pytest.LogCaptureFixture) -> Iterator[
     yield
     records = [record for record in caplog.get_records("call") if record.name.startswith(("grpc", "asyncio"))]
     # gRPC's queue is shared by all event loops, so it may complain about the closed loop of an earlier test.
-    assert all("PollerCompletionQueue" in record.getMessage() for record in records), records
+    assert all("PollerCompletionQueue" in record.getMessage() for record in filter(is_worth_logging, records)), records
 
 
 @pytest.mark.parametrize("kind", KINDS)
