@@ -1,4 +1,4 @@
-"""`make chaos`: kills random processes during a training, and checks that the result is the same."""
+"""The first part of `make chaos`: kills random processes during a training, and checks that the result is the same."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Annotated
 
 import typer
 
-from paramserver.cli.output import print_json
 from paramserver.training.directory.files import RUNS_FOLDER, new_run
 from paramserver.training.progress.stderr import progress_on_stderr
 from paramserver.wire.job.schema import Job
@@ -31,49 +30,28 @@ def chaos(
             show_default="runs/<timestamp>-<model>",
         ),
     ] = None,
-    transport: Annotated[
-        str,
-        typer.Option(
-            metavar="auto|stream|mixed",
-            help="How workers exchange tensors with the server. mixed: alternate between auto and stream.",
-        ),
-    ] = "mixed",
-    mode: Annotated[
-        str | None, typer.Option(metavar="MODE", help="sync, async or ssp.", show_default="as in the job")
-    ] = None,
-    as_json: Annotated[bool, typer.Option("--json")] = False,
 ) -> None:
     """Kill random processes during training and check that the result is the same.
 
     Trains the job twice. During the second run, processes are killed or frozen.
-    With a job file, messages are also lost or sent twice.
     """
     if file.suffix == ".toml":
-        found = _with_job_file(file, kills, seed, workers, run, transport, mode)
+        found = _with_job_file(file, kills, seed, workers, run)
     else:
         # It needs PyTorch.
         from tests.chaos.scripts import run_script_chaos
 
         run = run or RUNS_FOLDER / f"{time.strftime('%Y%m%d-%H%M%S')}-{file.stem}"
         found = run_script_chaos([str(file), *(arguments or ())], kills, seed, run, workers, _say)
-    if as_json:
-        print_json(found.summary())
-    else:
-        print_chaos(found)
+    print_chaos(found)
     if not found.passed:
         raise typer.Exit(1)
 
 
-def _with_job_file(
-    file: Path, kills: int, seed: int, workers: int, run: Path | None, transport: str, mode: str | None
-) -> ChaosReport:
+def _with_job_file(file: Path, kills: int, seed: int, workers: int, run: Path | None) -> ChaosReport:
     job = Job.from_toml(file)
-    if mode is not None:
-        tables = job.model_dump(exclude_unset=True)
-        tables.setdefault("train", {})["mode"] = mode
-        job = Job.from_dict(tables, origin=str(file)).in_folder(job.folder)
     with new_run(job) if run is None else nullcontext(run) as directory, progress_on_stderr() as progress:
-        return run_chaos(job, kills, seed, directory, workers, progress=progress, on_event=_say, transport=transport)
+        return run_chaos(job, kills, seed, directory, workers, progress=progress, on_event=_say)
 
 
 def _say(event: str) -> None:
@@ -85,10 +63,8 @@ def print_chaos(report: ChaosReport) -> None:
     killed = ", ".join(f"{name} {count}" for name, count in sorted(report.kills.items()))
     print(f"{'PASS' if report.passed else 'FAIL'}: {report.reason}")
     print(f"seed {report.seed}, kill -9: {killed}; frozen and woken: {report.freezes}")
-    print(f"messages lost: {report.lost}, sent twice: {report.repeated}")
     print(f"θ sha256 {report.theta_sha256}")
-    if report.undisturbed_sha256:
-        print(f"undisturbed {report.undisturbed_sha256}")
+    print(f"undisturbed {report.undisturbed_sha256}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Trains a job twice, the second time with killed processes and lost messages, and compares the results."""
+"""Trains a job twice, the second time with killed processes, and compares the bits."""
 
 from __future__ import annotations
 
@@ -7,12 +7,9 @@ import os
 import random
 import signal
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
-from unittest.mock import patch
 
 import psutil
 
@@ -20,13 +17,10 @@ from paramserver.api.train import train
 from paramserver.client.connection.updates import Update
 from paramserver.client.progress.terminal import Progress
 from paramserver.launch.local.cluster import LocalCluster
-from paramserver.system.supervisor import LocalProcess
 from paramserver.training.results.result import Result
 from paramserver.training.settings.private_calls import refuse_repeats
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
-from tests.chaos.message_proxy import LOSE, REPEAT
-from tests.support.processes.cluster import until
 
 log = logging.getLogger(__name__)
 
@@ -54,23 +48,15 @@ class ChaosReport:
     kills: dict[str, int]
     #: Number of processes that were stopped for a moment.
     freezes: int
-    #: Number of messages between workers and server that were lost or sent twice.
-    lost: int
-    repeated: int
     theta_sha256: str
-    #: Hash of the run without faults; empty in modes async and ssp, where θ depends on the order of pushes.
+    #: Hash of the run without faults.
     undisturbed_sha256: str
-
-    def summary(self) -> dict[str, Any]:
-        """Return what `chaos --json` prints."""
-        return asdict(self)
 
 
 class Chaos:
     """Injects faults at steps that the seed chooses.
 
-    Each fault kills a process, the server or a worker. After every second kill another process is frozen for a moment;
-    after the others a message is lost or sent twice.
+    Each fault kills a process, the server or a worker. After every second kill another process is frozen for a moment.
     """
 
     def __init__(self, seed: int, kills: int, total_steps: int, on_event: OnEvent) -> None:
@@ -81,9 +67,9 @@ class Chaos:
         self._on_event = on_event
         self._wake_timers: list[threading.Timer] = []
         self.kills: dict[str, int] = {}
-        self.freezes = self.lost = self.repeated = 0
+        self.freezes = 0
 
-    def inject(self, step: int, pids: dict[str, int], proxy: int | None = None) -> None:
+    def inject(self, step: int, pids: dict[str, int]) -> None:
         """Inject the faults that are due at `step` into the running processes."""
         alive = dict(pids)
         while self._due and step >= self._due[-1] and alive:
@@ -94,8 +80,6 @@ class Chaos:
             self._on_event(f"step {step}: kill -9 {victim}")
             if alive and sum(self.kills.values()) % 2:
                 self._freeze(step, alive)
-            elif proxy is not None:
-                self._disturb_message(step, proxy)
 
     def end(self) -> None:
         """Wait until all frozen processes run again."""
@@ -119,16 +103,6 @@ class Chaos:
         self._wake_timers.append(timer)
         self.freezes += 1
 
-    def _disturb_message(self, step: int, proxy: int) -> None:
-        if self._random.random() < 0.5:
-            self.lost += 1
-            self._on_event(f"step {step}: lose a message")
-            self._send(LOSE, proxy, "proxy")
-        else:
-            self.repeated += 1
-            self._on_event(f"step {step}: send a message twice")
-            self._send(REPEAT, proxy, "proxy")
-
     @staticmethod
     def _send(number: signal.Signals, pid: int, name: str) -> None:
         try:
@@ -140,47 +114,6 @@ class Chaos:
             log.info("%s (process %d) ended before %s", name, pid, number.name)
 
 
-@contextmanager
-def proxied(seed: int, alternates: bool = True) -> Iterator[list[LocalProcess]]:
-    """Connect every second worker of a local cluster through a proxy. The list holds the proxy once it runs.
-
-    With `alternates`, every second worker uses the transport stream instead of the cluster's.
-    """
-    proxies: list[LocalProcess] = []
-
-    def address_in(file: Path) -> str:
-        until(file.exists, str(file))
-        return file.read_text(encoding="utf-8").strip()
-
-    start_worker = LocalCluster._start_worker
-
-    def start(cluster: LocalCluster, name: str, servers: str, transport: str) -> LocalProcess:
-        logs = cluster._logs
-        file = logs / "proxy.address"
-        number = int(name.removeprefix("worker-"))
-        if alternates and number % 2:
-            transport = "stream"
-        # One worker of each kind gets the proxy.
-        if number % 4 in (0, 3):
-            server, *others = servers.split(",")
-            if not proxies:
-                server = address_in(Path(server[1:])) if server.startswith("@") else server
-                own = "--server", server, "--seed", str(seed), "--address-file", str(file)
-                with patch.dict(os.environ, PYTHONPATH=str(Path(__file__).parents[2])):
-                    proxies.append(LocalProcess("proxy", logs, "tests.chaos.message_proxy", *own, key=cluster.key))
-            servers = ",".join([address_in(file), *others])
-        return start_worker(cluster, name, servers, transport)
-
-    try:
-        with patch.object(LocalCluster, "_start_worker", start):
-            yield proxies
-        assert proxies[0].alive, proxies[0].exit_report()
-    finally:
-        for proxy in proxies:
-            proxy.process.kill()
-            proxy.process.wait()
-
-
 def run_chaos(
     job: Job,
     kills: int,
@@ -190,15 +123,11 @@ def run_chaos(
     base: str | Path | None = None,
     progress: Progress | None = None,
     on_event: OnEvent = lambda _: None,
-    transport: str = "mixed",
 ) -> ChaosReport:
-    """Train a job without faults and then with random ones, and compare the results.
-
-    In mode sync the test passes if θ has the same bits. In async and ssp, where θ depends on the order of pushes, it
-    passes if every step of every shard counts exactly once.
+    """Train a job without faults and then with random ones, and check that θ has the same bits.
 
     Args:
-        job: the job; it needs snapshots or a log.
+        job: the job; it needs mode sync and snapshots.
         kills: number of processes to kill.
         seed: seed of the random faults.
         run: directory for both runs, empty or new.
@@ -206,16 +135,16 @@ def run_chaos(
         base: directory for relative paths of the job, see `train`.
         progress: called with every update of both runs.
         on_event: called with a description of each fault.
-        transport: how workers exchange tensors with the server, see `LocalCluster`. With "mixed", they alternate
-            between auto and stream.
 
     Raises:
-        RequestError: if the job has no snapshots; also for the reasons that `train` has.
+        RequestError: if the job has another mode or no snapshots; also for the reasons that `train` has.
         JobFailed: if a run fails.
     """
     refuse_repeats(job.privacy, "chaos")
     if job.server.durability == "none":
         raise RequestError("the job cannot survive a killed server with server.durability = 'none'; use 'snapshot'")
+    if job.train.mode != "sync":
+        raise RequestError(f"the bits are repeatable only in mode sync, but the job has mode {job.train.mode}")
     if kills < 1:
         raise RequestError(f"kills is {kills}, allowed are 1 and more")
     undisturbed = train(job, workers=workers, run=run / "undisturbed", base=base, progress=progress)
@@ -230,53 +159,39 @@ def run_chaos(
         if progress is not None:
             progress(update)
         step = update.points[-1].step if update.points else update.step
-        chaos.inject(step, clusters[0].pids(), proxies[0].process.pid)
+        chaos.inject(step, clusters[0].pids())
 
     try:
-        with proxied(seed, alternates=transport == "mixed") as proxies:
-            disturbed = train(
-                often,
-                workers=workers,
-                run=run / "disturbed",
-                progress=on_update,
-                restarts=2 * kills,
-                transport="auto" if transport == "mixed" else transport,
-                on_start=clusters.append,
-            )
+        disturbed = train(
+            often,
+            workers=workers,
+            run=run / "disturbed",
+            progress=on_update,
+            restarts=2 * kills,
+            on_start=clusters.append,
+        )
     finally:
         chaos.end()
-    difference = _difference(job, undisturbed, disturbed)
+    difference = _difference(undisturbed, disturbed)
     killed = sum(chaos.kills.values())
     if not difference and killed < kills:
         difference = f"only {killed} of {kills} kills happened before the job ended; use a longer job"
-    is_sync = job.train.mode == "sync"
-    last = disturbed.history[-1]
-    same = (
-        "the parameters are bit-identical to those of the undisturbed run"
-        if is_sync
-        else f"each of {disturbed.steps} steps of every shard counts once, with {last.version} updates and "
-        f"{last.samples} examples in all"
-    )
     return ChaosReport(
         passed=not difference,
-        reason=difference or same,
+        reason=difference or "the parameters are bit-identical to those of the undisturbed run",
         seed=seed,
         kills=chaos.kills,
         freezes=chaos.freezes,
-        lost=chaos.lost,
-        repeated=chaos.repeated,
         theta_sha256=disturbed.theta_sha256,
-        undisturbed_sha256=undisturbed.theta_sha256 if is_sync else "",
+        undisturbed_sha256=undisturbed.theta_sha256,
     )
 
 
-def _difference(job: Job, undisturbed: Result, disturbed: Result) -> str:
+def _difference(undisturbed: Result, disturbed: Result) -> str:
     """Describe the first unexpected difference between the runs. Return an empty string if there is none."""
 
     def facts(result: Result) -> dict[str, object]:
-        last = result.history[-1]
-        found = {"status": result.status, "steps": result.steps, "updates": last.version, "examples": last.samples}
-        return found | ({"θ": result.theta_sha256} if job.train.mode == "sync" else {})
+        return {"status": result.status, "steps": result.steps, "θ": result.theta_sha256}
 
     expected = facts(undisturbed)
     for name, value in facts(disturbed).items():

@@ -42,7 +42,7 @@ def run_script_chaos(
     if disturbed != undisturbed:
         difference = "the last state differs from that of the undisturbed run"
     reason = difference or "the last state is bit-identical to that of the undisturbed run"
-    return ChaosReport(not difference, reason, seed, chaos.kills, chaos.freezes, 0, 0, disturbed, undisturbed)
+    return ChaosReport(not difference, reason, seed, chaos.kills, chaos.freezes, disturbed, undisturbed)
 
 
 def _launch(options: Sequence[str], run: Path, on_step: Callable[[int, dict[str, int]], None]) -> tuple[int, str]:

@@ -122,7 +122,6 @@ def test_chaos_passes_and_reports_its_faults(tmp_path: Path, job: Job) -> None:
         elif sum("kill -9" in line for line in told) == 4:
             gate.hold(STEPS)
 
-    # One worker, whose messages all go through the proxy.
     verdict = run_chaos(
         job,
         kills=4,
@@ -138,12 +137,6 @@ def test_chaos_passes_and_reports_its_faults(tmp_path: Path, job: Job) -> None:
     assert sum(verdict.kills.values()) == 4
     assert sum("kill -9" in line for line in told) == 4
     assert verdict.freezes == sum("freeze" in line for line in told) > 0
-    assert verdict.lost == sum("lose a message" in line for line in told)
-    assert verdict.repeated == sum("twice" in line for line in told)
-    assert verdict.lost + verdict.repeated > 0
-    # The proxy injected every requested fault, except one that was still pending when the job ended.
-    did = (tmp_path / "run" / "disturbed" / "logs" / "proxy.log").read_text().splitlines()
-    assert len([line for line in did if line.startswith(("lose", "repeat"))]) >= verdict.lost + verdict.repeated - 1
 
 
 def test_the_seed_chooses_the_time_and_the_target_of_faults() -> None:
@@ -165,6 +158,9 @@ def test_chaos_requires_a_job_that_can_recover(tmp_path: Path, job: Job) -> None
     forgetful = job.model_copy(update={"server": job.server.model_copy(update={"durability": "none"})})
     with pytest.raises(RequestError, match="durability"):
         run_chaos(forgetful, 1, 0, tmp_path / "run")
+    unordered = job.model_copy(update={"train": job.train.model_copy(update={"mode": "async"})})
+    with pytest.raises(RequestError, match="only in mode sync"):
+        run_chaos(unordered, 1, 0, tmp_path / "run")
     with pytest.raises(RequestError, match="kills is 0"):
         run_chaos(job, 0, 0, tmp_path / "run")
 
