@@ -75,9 +75,10 @@ docs: $(call with,docs) ### build the guides and the reference of the Python API
 	$(BIN)/python -m sphinx --quiet --jobs auto --fail-on-warning --conf-dir docs/site build/pages build/site
 	@echo "Open build/site/index.html in a browser."
 
-JOB ?= examples/chaos.toml
-chaos: $(call with,test) ### train JOB (a job file or a script) twice, once with 50 kill -9, and compare the bits
-	$(BIN)/python -m tests.chaos $(JOB) --kills 50
+RUNS ?= 8
+chaos: $(call with,test) ### compare the bits of JOB after 50 kill -9; without JOB, also check the histories of RUNS=8 runs under faults
+	$(BIN)/python -m tests.chaos $(or $(JOB),examples/chaos.toml) --kills 50
+	$(if $(JOB),,$(BIN)/python -m tests.chaos.history --runs $(RUNS) --first $(FIRST))
 
 test-rest: $(call with,test lint notebooks pytorch) ## directly after `make test`: run all other tests that are not marked long
 	$(PYTEST) -ra --durations=25 -m 'not (long or $(SEPARATE))' --skip-passed

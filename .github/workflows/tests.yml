@@ -45,6 +45,25 @@ jobs:
       - run: make test-all
       - run: make compose
 
+  chaos:
+    name: real processes under faults
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      # Each night has other seeds.
+      - run: make chaos RUNS=100 FIRST=$((GITHUB_RUN_NUMBER * 100))
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: failed-histories
+          path: runs/history
+
   # The other jobs use the versions in constraints.txt. This one shows whether a new release breaks the package.
   newest:
     name: newest libraries on Python ${{ matrix.python }}
