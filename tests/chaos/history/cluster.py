@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -57,12 +58,14 @@ class Node:
         self.started_at = time.monotonic()
         self.address_file.unlink(missing_ok=True)
         with (self.folder / f"{self.name}.log").open("ab") as log:
+            # If a process group loses its shell while a member is stopped, the kernel sends SIGHUP to all of it.
+            options: dict[str, Any] = {"stdout": log, "stderr": log, "start_new_session": True}
             if self.machine is not None:
-                self.process = self.machine.start(self.command, env, ROOT, stdout=log, stderr=log)
+                self.process = self.machine.start(self.command, env, ROOT, **options)
             else:
                 # The process must not outlive a runner that is killed.
                 command = ["setpriv", "--pdeathsig", "KILL", *self.command]
-                self.process = subprocess.Popen(command, env=os.environ | env, cwd=ROOT, stdout=log, stderr=log)
+                self.process = subprocess.Popen(command, env=os.environ | env, cwd=ROOT, **options)
 
     def send(self, number: int) -> None:
         if self.process is not None:
