@@ -32,7 +32,7 @@ def inject(name: str, cluster: Cluster, node: Node, repair: ExitStack) -> bool:
             for server in cluster.servers:
                 server.kill()
         case "kill during a save":
-            return _kill_during_save(node)
+            return _kill_during_save(cluster, node)
         case "terminate":
             _terminate(cluster, node)
         case "pause":
@@ -54,11 +54,26 @@ def inject(name: str, cluster: Cluster, node: Node, repair: ExitStack) -> bool:
     return True
 
 
-def _kill_during_save(node: Node) -> bool:
+def _ready_server(cluster: Cluster, node: Node) -> psutil.Process | None:
+    """Wait until a server has started, and return its process; None if that takes too long."""
+    if not cluster.wait(EFFECT_S, node.address_file.exists) or node.process is None:
+        return None
+    process = psutil.Process(node.process.pid)
+    # On a machine, the server is a child of `nsenter`.
+    return process if node.machine is None else next(iter(process.children()), None)
+
+
+def _kill_during_save(cluster: Cluster, node: Node) -> bool:
+    if (process := _ready_server(cluster, node)) is None:
+        return False
     unfinished = node.state / "snapshot.partial"
-    deadline = time.monotonic() + 1
-    while not unfinished.exists() and time.monotonic() < deadline:
-        time.sleep(0.0005)
+    deadline = time.monotonic() + 2
+    while time.monotonic() < deadline:
+        if unfinished.exists():
+            # `node.kill` alone would often come too late.
+            _unless_gone(process.kill)
+            break
+        time.sleep(0.0002)
     node.kill()
     return unfinished.exists()
 
@@ -92,12 +107,8 @@ def _release(node: Node) -> None:
 
 def _limit(cluster: Cluster, node: Node, kind: int, limit: int, repair: ExitStack) -> bool:
     # Python itself cannot start under these limits.
-    if not cluster.wait(EFFECT_S, node.address_file.exists) or node.process is None:
+    if (process := _ready_server(cluster, node)) is None:
         return False
-    process = psutil.Process(node.process.pid)
-    if node.machine is not None:
-        # The server is a child of `nsenter`.
-        (process,) = process.children()
     before = process.rlimit(kind)
     process.rlimit(kind, (limit, before[1]))
     repair.callback(_unless_gone, process.rlimit, kind, before)

@@ -106,13 +106,14 @@ class Program(logging.Handler):
                 is_shared = "/memfd:" in Path("/proc/self/maps").read_text(encoding="utf-8")
                 fields = {"job": name, "rank": rank, "step": step, "id": push_id, "loop": began}
                 self.record("push", **fields, is_shared=is_shared, **describe(theta, rows))
-                known_warnings = len(self.warnings)
+                self.warnings = []
                 server.push(self.gradient(theta, rank, step, push_id))
-                if not any("does not count" in text for text in self.warnings[known_warnings:]):
+                if not any("does not count" in text for text in self.warnings):
                     self.record("pushed", **fields)
             self.stop_at(Gate("last read", rank, job))
             result = describe(server.pull(), self.pull_rows(server))
-            self.read(name, timeout_s=math.inf)
+            # The loop has already fetched the dense result. This call has to return too, even without a table.
+            ps.read(self.address, name, timeout_s=math.inf)
             self.record("result", job=name, steps=steps, began=began, warnings=server.warnings, **result)
 
     def connect(self, rank: int, name: str, steps: int) -> ps.Connection:
@@ -163,29 +164,29 @@ class Program(logging.Handler):
                 self.record("gate", number=number)
                 os.kill(os.getpid(), signal.SIGSTOP)
 
-    def read(self, name: str, timeout_s: float) -> dict[str, Any]:
-        began = time.monotonic()
-        known_warnings = len(self.warnings)
-        theta = ps.read(self.address, name, timeout_s=timeout_s)
-        rows = None
-        if self.scenario.has_table:
-            rows = np.zeros((KEYS.size, 1))
-            rows[theta["table.keys"]] = theta["table.rows"]
-        self.record("read", job=name, began=began, warnings=self.warnings[known_warnings:], **describe(theta, rows))
-        return theta
-
     def observe(self) -> None:
         """Act like a user at another terminal. A job may not exist yet, or not be running, so errors are normal."""
         # More snapshots of the same θ would hide the loss of the newest one.
         saved_counts = {RANKS * steps for _, steps in JOBS}
         for name in itertools.cycle(dict(JOBS)):
-            with suppress(ps.ParamserverError):
-                push_count = np.count_nonzero(self.read(name, timeout_s=1)["block0"][:CELLS])
+            # A client logs a warning only once, so each read has a new one.
+            with suppress(ps.ParamserverError), ps.Client(self.address.split(",")[0], timeout_s=1) as client:
+                push_count = np.count_nonzero(self.read(client, name)["block0"][:CELLS])
                 if push_count not in saved_counts:
                     saved_counts.add(push_count)
-                    with ps.Client(self.address.split(",")[0], timeout_s=1) as client:
-                        self.record("saved", job=name, version=client.checkpoint(name).version)
+                    self.record("saved", job=name, version=client.checkpoint(name).version)
             time.sleep(0.4)
+
+    def read(self, client: ps.Client, name: str) -> dict[str, Any]:
+        began = time.monotonic()
+        self.warnings = []
+        theta, _ = client.pull(name)
+        rows = None
+        if self.scenario.has_table:
+            rows = np.zeros((KEYS.size, 1))
+            rows[theta["table.keys"]] = theta["table.rows"]
+        self.record("read", job=name, began=began, warnings=self.warnings, **describe(theta, rows))
+        return theta
 
 
 if __name__ == "__main__":

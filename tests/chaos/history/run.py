@@ -67,7 +67,7 @@ def _carry_out(cluster: Cluster, number: int, incident: Incident, rank: Node | N
         for name, target in incident.faults:
             began = time.monotonic()
             if inject(name, cluster, cluster.nodes[target], repair):
-                history.record("fault", number=number, name=name, process=target, point=incident.gate.point)
+                history.record("fault", time=began, number=number, name=name, process=target, point=incident.gate.point)
             if rank is not None and (name, target) != ("pause", rank.name):
                 rank.send(signal.SIGCONT)
             rank = None
