@@ -92,7 +92,7 @@ class Cluster:
             if neighbour is not None and scenario.placement == "mixed":
                 node = Node(name, folder, neighbour.machine)
             else:
-                node = Node(name, folder, network and network.add())
+                node = Node(name, folder, None if network is None else network.add())
             cleanup.callback(node.kill)
             return node
 

@@ -171,7 +171,7 @@ class Program(logging.Handler):
         for name in itertools.cycle(dict(JOBS)):
             # A client logs a warning only once, so each read has a new one.
             with suppress(ps.ParamserverError), ps.Client(self.address.split(",")[0], timeout_s=1) as client:
-                push_count = np.count_nonzero(self.read(client, name)["block0"][:CELLS])
+                push_count = int(np.count_nonzero(self.read(client, name)["block0"][:CELLS]))
                 if push_count not in saved_counts:
                     saved_counts.add(push_count)
                     self.record("saved", job=name, version=client.checkpoint(name).version)
