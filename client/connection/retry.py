@@ -226,7 +226,7 @@ def stream_replies(call: Any, silence_s: float, address: str) -> Iterator[Any]:
 
     def guard() -> None:
         wait_s = silence_s
-        while not ended.wait(wait_s):
+        while not ended.wait(min(wait_s, threading.TIMEOUT_MAX)):
             wait_s = min(deadline - time.monotonic(), silence_s)
             # Cancel only if the socket is idle too, because a large reply may still be arriving.
             if wait_s <= 0 and (wait_s := silence_s - meter.idle_s()) <= 0:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -48,6 +49,15 @@ def test_one_watchdog_thread_covers_all_replies_of_a_call(monkeypatch: pytest.Mo
     assert len(started) == 1
     started[0].join(5.0)
     assert not started[0].is_alive()
+
+
+def test_a_call_may_be_silent_for_ever() -> None:
+    call = Counting(2)
+    received = stream_replies(call, math.inf, "unix:none")
+    next(received)
+    # An exception in the watchdog's thread would fail the test.
+    assert not call.cancelled.wait(0.1)
+    received.close()
 
 
 def test_a_slow_consumer_does_not_time_out_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
