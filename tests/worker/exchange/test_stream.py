@@ -159,3 +159,11 @@ def test_if_the_server_does_not_move_everything_stays_on_the_stream() -> None:
         assert "--data-port" in server.on_stream[1].heartbeat.fallback
 
     conversation(talk, ahead=(refusal(0), refusal(1)), moves=False)
+
+
+def test_a_message_from_before_a_refused_move_has_arrived() -> None:
+    async def talk(stream: Stream, _server: Server) -> None:
+        assert await stream.arrives(asyncio.get_running_loop().create_future())
+        assert await steps(stream, 1) == [1]
+
+    conversation(talk, ahead=(refusal(1),), moves=False)
