@@ -117,9 +117,11 @@ def _limit(cluster: Cluster, node: Node, kind: int, limit: int, repair: ExitStac
 
 def _change_file(name: str, node: Node, repair: ExitStack) -> bool:
     pattern = "server.json" if name == "damaged server.json" else "*.safetensors"
-    file = max(node.state.glob(pattern), default=None)
-    if file is None:
+    files = [*node.state.glob(pattern)]
+    # A server without any snapshot starts without its job, as docs/guarantees.md says.
+    if len(files) < (2 if name == "hidden snapshot" else 1):
         return False
+    file = max(files)
     match name:
         case "damaged server.json":
             _flip_bit(file)

@@ -89,6 +89,10 @@ class Program(logging.Handler):
                 self.train(rank, job)
             except ps.ParamserverError as error:
                 self.record("error", began=began, type=type(error).__name__, text=str(error))
+                # A job fails if a server has no descriptor for its first θ. The error advises this.
+                if "paramserver resume" in str(error):
+                    with suppress(ps.ParamserverError), ps.Client(self.address.split(",")[0]) as client:
+                        client.resume(JOBS[job][0])
                 time.sleep(0.5)
 
     def train(self, rank: int, job: int) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.chaos.history.cluster import Cluster, Node
 from tests.chaos.history.events import Event
 from tests.chaos.history.faults import EFFECT_S, STALL_S, inject
-from tests.chaos.history.scenario import FILE_FAULTS, JOBS, Incident, Scenario
+from tests.chaos.history.scenario import FILE_FAULTS, JOBS, RESOURCE_FAULTS, Incident, Scenario
 
 
 def run(scenario: Scenario, folder: Path) -> list[Event]:
@@ -59,6 +59,9 @@ def _carry_out(cluster: Cluster, number: int, incident: Incident, rank: Node | N
     """Inject the faults of an incident, let the rank leave its gate, and repair the faults."""
     history = cluster.history
     history.record("incident", number=number)
+    if rank is not None and incident.faults[0][0] in RESOURCE_FAULTS and not _has_recovered(cluster):
+        rank.send(signal.SIGCONT)
+        return
     if rank is not None and incident.delay_s is not None:
         rank.send(signal.SIGCONT)
         time.sleep(incident.delay_s)
@@ -91,9 +94,14 @@ def _has_read_all(cluster: Cluster, after: float) -> bool:
     return all(name in read_jobs or not cluster.history.find("push", job=name) for name, _ in JOBS)
 
 
+def _has_recovered(cluster: Cluster, timeout_s: float = EFFECT_S) -> bool:
+    """Wait until the servers answer readers, and return whether they do."""
+    began = time.monotonic()
+    return cluster.wait(timeout_s, lambda: _has_read_all(cluster, began))
+
+
 def _restart_and_read(cluster: Cluster) -> None:
     for server in cluster.servers:
         server.kill()
-    killed_at = time.monotonic()
-    if not cluster.wait(STALL_S, lambda: _has_read_all(cluster, killed_at)):
+    if not _has_recovered(cluster, STALL_S):
         cluster.history.record("stall", text=f"the results could not be read for {STALL_S:.0f} s after a restart")

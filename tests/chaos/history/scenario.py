@@ -119,6 +119,8 @@ def _draw_incident(rng: random.Random, scenario: Scenario, gate: Gate) -> Incide
     for kind in rng.sample(kinds, rng.choice([1, 1, 2])):
         may_hit_ranks = kind in ("kill", "pause", *NETWORK_FAULTS)
         faults.append((kind, rng.choice(servers + ranks if may_hit_ranks else servers)))
+    # The limits also apply to shared memory, so a server could not restore a job under them.
+    faults = [fault for fault in faults if fault[0] in RESOURCE_FAULTS] or faults
     is_long = len(faults) == 1 and faults[0][0] in ("pause", "cut") and rng.random() < 0.15
     duration_s = LONG_S if is_long else rng.uniform(0.1, 2.0)
     delay_s = rng.choice([None, rng.uniform(0.0, 0.1)])
