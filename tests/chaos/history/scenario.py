@@ -119,6 +119,9 @@ def _draw_incident(rng: random.Random, scenario: Scenario, gate: Gate) -> Incide
     for kind in rng.sample(kinds, rng.choice([1, 1, 2])):
         may_hit_ranks = kind in ("kill", "pause", *NETWORK_FAULTS)
         faults.append((kind, rng.choice(servers + ranks if may_hit_ranks else servers)))
+    if gate.point == "connect" and scenario.momentum:
+        # A server may import numba now. If it runs out of descriptors meanwhile, it fails jobs until it is restarted.
+        faults = [("kill" if kind == "no descriptors" else kind, target) for kind, target in faults]
     # The limits also apply to shared memory, so a server could not restore a job under them.
     faults = [fault for fault in faults if fault[0] in RESOURCE_FAULTS] or faults
     is_long = len(faults) == 1 and faults[0][0] in ("pause", "cut") and rng.random() < 0.15
