@@ -13,6 +13,7 @@ The table has a row for each cell, to which a push adds its id, and counters, wh
 
 from __future__ import annotations
 
+import faulthandler
 import itertools
 import json
 import logging
@@ -194,6 +195,7 @@ class Program(logging.Handler):
 
 
 if __name__ == "__main__":
+    faulthandler.register(signal.SIGUSR1)
     program = Program(Path(sys.argv[1]), *sys.argv[2:])
     logging.getLogger().addHandler(program)
     if program.process == "observer":

@@ -24,6 +24,11 @@ def run(scenario: Scenario, folder: Path) -> list[Event]:
                 if incident.gate.point == "end":
                     _carry_out(cluster, number, incident, None)
             _restart_and_read(cluster)
+        if cluster.history.find("stall"):
+            # The programs write their stacks to their logs.
+            for node in [*cluster.ranks, cluster.nodes["observer"]]:
+                node.send(signal.SIGUSR1)
+            time.sleep(2)
     return cluster.history.events()
 
 
