@@ -1,8 +1,9 @@
 """A simulated disk. On power loss, data that was written but not synced is lost, torn or kept.
 
 Every operation takes time and takes effect when it ends. A process may die between any two operations, even within one
-call of the code under test. Its operations after that moment are undone. `Path`, `Os` and `Flock` imitate the parts of
-`pathlib.Path`, `os` and `fcntl` that the code under test uses. They act on the disk of the running process.
+call of the code under test. A thread pauses for each operation. The event loop runs ahead of the clock instead, and its
+operations after the moment of death are undone. `Path`, `Os` and `Flock` imitate the parts of `pathlib.Path`, `os` and
+`fcntl` that the code under test uses. They act on the disk of the running process.
 """
 
 from __future__ import annotations
@@ -90,15 +91,22 @@ class Disk:
         self._last_descriptor = 100
         #: Directories and the process that has locked each.
         self.locks: dict[str, Process] = {}
-        #: Called with the time of every operation.
-        self.watch: Callable[[float, str], None] = lambda _at, _kind: None
+        #: Called after every operation that has succeeded.
+        self.watch: Callable[[Operation], None] = lambda _: None
 
-    def do(self, kind: str, place: tuple[str, str] = ("", ""), inode: int = 0, data: bytes = b"", to: str = "") -> None:
+    def do(
+        self, kind: str, place: tuple[str, str] = ("", ""), inode: int = 0, data: bytes | memoryview = b"", to: str = ""
+    ) -> None:
         """Perform an operation, or raise OSError."""
         process = Process.current
         assert process is not None
         assert process.alive
-        process.io_time += self._delay()
+        if process.threads.is_in_thread:
+            process.threads.pause(self._delay())
+        else:
+            process.io_time += self._delay()
+        # Copy the data only now, because it may have changed during the pause.
+        data = bytes(data)
         number = self._fault(kind)
         if number:
             if kind == "write" and number == errno.ENOSPC:
@@ -110,9 +118,18 @@ class Disk:
         operation = Operation(process.io_time, kind, place, inode, data, to)
         self._operations.append(operation)
         self.content.apply(operation)
-        self.watch(operation.at, kind)
+        self.watch(operation)
+
+    def read(self) -> None:
+        """Begin to read a file or a directory. This takes time only in a thread."""
+        process = Process.current
+        assert process is not None
+        if process.threads.is_in_thread:
+            process.threads.pause(self._delay())
 
     def open(self, path: str, write: bool) -> File:
+        if not write:
+            self.read()
         directory, name = _split(path)
         entries = self.content.directories.get(directory)
         if entries is None or (name not in entries and not write):
@@ -214,7 +231,7 @@ class File:
     def write(self, data: bytes | memoryview) -> int:
         # An overwrite is kept whole or not at all, which disks guarantee only for one sector.
         assert not self.overwrites or len(data) <= 512
-        self._disk.do("overwrite" if self.overwrites else "write", inode=self._inode, data=bytes(data))
+        self._disk.do("overwrite" if self.overwrites else "write", inode=self._inode, data=data)
         return len(data)
 
     def flush(self) -> None:
@@ -261,6 +278,7 @@ class Path(PurePosixPath):
         return self.exists() and not self.is_dir()
 
     def iterdir(self) -> Iterator[Self]:
+        self.disk.read()
         if not self.exists():
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
         return iter([self / name for name in self.disk.content.directories[str(self)]])
@@ -278,6 +296,7 @@ class Path(PurePosixPath):
         return os.stat_result((0o100600, 0, 0, 1, 0, 0, size, 0, 0, 0))
 
     def read_bytes(self) -> bytes:
+        self.disk.read()
         return self.disk.content.files[self._inode()]
 
     def rename(self, target: Path) -> Path:

@@ -130,6 +130,8 @@ class Faults:
                     self._after(delay_s, partial(self._terminate, fault.kind, each))
             case "freeze server":
                 self._freeze(fault.kind, host.process, fault.duration_s)
+            case "stall thread" | "reset servers while a thread stalls":
+                host.stall = fault.number % 3, partial(self._stall, fault)
             case "fail disk" | "fill disk":
                 self._break_disk(fault, host)
             case "damage snapshot" if fault.number % 3:
@@ -156,6 +158,14 @@ class Faults:
             process.stop()
             self._world.network.stopped(process)
             self._after(seconds, process.resume)
+
+    def _stall(self, fault: Fault) -> float:
+        """Return how long a thread stalls. It is long enough for the servers to connect again."""
+        if fault.kind == "stall thread":
+            self.count(fault.kind)
+        elif (coordinator := self._world.hosts[0].process) is not None:
+            self._after(0.0, partial(self._reset, fault, coordinator))
+        return fault.duration_s + 20 * self._world.scenario.latency_s + 0.5
 
     def _break_disk(self, fault: Fault, host: Host) -> None:
         """Fail every operation that needs space, or random ones of any kind. The duration begins at the first error."""
@@ -271,7 +281,7 @@ class Faults:
         world.tell("the faults without a duration end")
         self._power_cut_hosts = []
         for host in world.hosts:
-            host.trap = host.disk_fault = None
+            host.trap = host.stall = host.disk_fault = None
         if world.network.unreliable:
             world.network.unreliable = False
             for connection in list(world.network.connections):

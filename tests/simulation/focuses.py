@@ -21,6 +21,8 @@ FAULTS = (
     *("terminate server",) * 2,
     "terminate all servers",
     "freeze server",
+    "stall thread",
+    *("reset servers while a thread stalls",) * 2,
     *("kill worker",) * 4,
     *("freeze worker",) * 3,
     "slow worker",
@@ -66,6 +68,9 @@ class Focus:
     steps: tuple[int, ...] = (2, 3, 4, 5)
     compute_s: tuple[float, ...] = (0.005, 0.05, 0.3)
     disk_s: tuple[float, ...] = (0.0002, 0.005, 0.05)
+    thread_s: tuple[float, ...] = (0.0002, 0.005, 0.1)
+    #: How often the servers treat their state as large.
+    large: float = 0.35
     momenta: tuple[float, ...] = (0.0, 0.5)
     snapshot_every_s: tuple[float, ...] = (0.05, 0.2, 1.0, 4.0)
     #: How often single messages are lost, duplicated and reordered.

@@ -1,7 +1,6 @@
 """Simulated processes. Each runs real asyncio code in its own event loop. All share one thread and one clock.
 
-A process can be killed, stopped and resumed between any two callbacks. A function for an executor runs at once, and its
-result is delivered when the simulated disk and computation would have finished.
+A process can be killed, stopped and resumed between any two callbacks. For its threads, see `threads`.
 """
 
 from __future__ import annotations
@@ -12,7 +11,10 @@ from asyncio import events
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context
+from functools import partial
 from typing import Any
+
+from tests.simulation.threads import Threads
 
 Action = Callable[[], None]
 
@@ -32,7 +34,7 @@ class Clock:
         heapq.heappush(self._queue, (when, self._count, process, action))
 
     def step(self) -> Process | None:
-        """Run the next action. Return the process that ran it, or None.
+        """Run the next action. Return the process that ran it, or None if no event loop has run.
 
         Raises:
             IndexError: if nothing is left to do.
@@ -51,8 +53,7 @@ class Clock:
             # The process is waiting for its disk. Postponed actions keep their order.
             heapq.heappush(self._queue, (process.busy_until, count, process, action))
             return None
-        process.run(action)
-        return process
+        return process if process.run(action) else None
 
 
 class Process:
@@ -74,17 +75,16 @@ class Process:
         #: The time at which the disk operations of the running code will have finished.
         self.io_time = 0.0
         self.loop = Loop(self)
-        #: The duration of a computation outside the event loop.
+        #: Draws the duration of a computation in a thread.
         self.delay = delay
         self.on_death: list[Action] = []
         self.errors: list[str] = []
-        self._threads: dict[Any, float] = {}
-        self._is_in_thread = False
+        self.threads = Threads(self)
         #: The disk of its host, if there is one.
         self.disk: Any = None
 
-    def run(self, action: Action) -> None:
-        """Run code in this process, followed by all callbacks that it makes ready."""
+    def run(self, action: Action) -> bool:
+        """Run code in this process, followed by all callbacks that it makes ready. Return whether there were any."""
         before, Process.current = Process.current, self
         loop_before = events._get_running_loop()
         events._set_running_loop(self.loop)
@@ -92,6 +92,7 @@ class Process:
         try:
             action()
             ready = self.loop.ready
+            has_callbacks = bool(ready)
             while ready and self.alive:
                 handle = ready.popleft()
                 if not handle._cancelled:
@@ -100,6 +101,7 @@ class Process:
             events._set_running_loop(loop_before)
             Process.current = before
         self.busy_until = max(self.busy_until, self.io_time)
+        return has_callbacks
 
     def kill(self) -> None:
         """Kill the process between two callbacks, as `kill -9` does."""
@@ -133,51 +135,16 @@ class Process:
         """Schedule the ready callbacks of the event loop."""
         self.clock.at(self.clock.now, self, lambda: None)
 
-    def in_thread(self, executor: Any, function: Callable[..., Any], arguments: tuple[Any, ...]) -> asyncio.Future[Any]:
-        """Run a function as if in a thread, where it takes simulated time."""
-        future: asyncio.Future[Any] = self.loop.create_future()
-        in_loop = self.io_time
-        # A pool has one thread, so its functions run in sequence.
-        self.io_time = self.thread_time(executor) + self.delay()
-        result, error = None, None
-        self._is_in_thread = True
-        try:
-            result = function(*arguments)
-        except Exception as raised:
-            error = raised
-        finally:
-            self._is_in_thread = False
-        end, self.io_time = self.io_time, in_loop
-        self._threads[executor] = end
-
-        def done() -> None:
-            if future.cancelled():
-                return
-            if error is not None:
-                future.set_exception(error)
-            else:
-                future.set_result(result)
-
-        self.clock.at(end, self, done)
-        return future
-
-    def thread_time(self, executor: Any) -> float:
-        """Return when a pool will have finished all its work."""
-        return max(self.clock.now, self._threads.get(executor, 0.0))
-
-    @property
-    def thread_now(self) -> float | None:
-        """The time in the running thread, or None if no thread is running."""
-        return self.io_time if self._is_in_thread else None
-
     def clean_up(self) -> None:
         """Cancel the remaining tasks, and let them unwind. Call this only after the run has its verdict."""
         self.alive = True
+        self.run(self.threads.unwind)
         # A task may wait again while it handles its cancellation.
         while pending := [task for task in self.loop.tasks if not task.done()]:
             for task in pending:
                 task.cancel()
             self.run(lambda: None)
+        self.run(self.threads.unwind)
         self.alive = False
         self.loop.tasks.clear()
 
@@ -234,10 +201,7 @@ class Loop(asyncio.AbstractEventLoop):
         return handle
 
     def call_soon_threadsafe(self, callback: Any, *args: Any, context: Context | None = None) -> Any:
-        now = self._process.thread_now
-        if now is None:
-            return self.call_soon(callback, *args, context=context)
-        return self.call_at(now, callback, *args, context=context)
+        return self.call_at(self._process.io_time, callback, *args, context=context)
 
     def call_later(self, delay: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
         return self.call_at(self._process.clock.now + delay, callback, *args, context=context)
@@ -261,7 +225,7 @@ class Loop(asyncio.AbstractEventLoop):
         return task
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:
-        return self._process.in_thread(executor, func, args)
+        return self._process.threads.submit(executor, partial(func, *args))
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if self._process.alive:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import os
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -36,7 +38,9 @@ from paramserver.server.storage import wal as log
 from paramserver.server.storage import wal_writer
 from paramserver.snapshots import snapshot
 from paramserver.system import disk
+from paramserver.system.mapped_files import row_blocks
 from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors import tensor_file
 from paramserver.wire.transport import shared_memory as sharing
 from paramserver.worker import identity, reconnect, runner
 from tests.simulation.blocking import BlockingStub, wait
@@ -45,6 +49,8 @@ from tests.simulation.leadership import Channel, PartitionServiceStub
 from tests.simulation.ledger import GradientComputation
 from tests.simulation.loop import Clock, Process
 from tests.simulation.network import Network, Stream
+from tests.simulation.scenario import Scenario
+from tests.simulation.threads import Executor, Lock, Threads
 
 #: Long intervals, because the simulation does not test how quickly a watching client is updated.
 WATCH_INTERVAL_S = 2.0
@@ -53,12 +59,16 @@ HEARTBEAT_INTERVAL_S = 3.0
 #: The simulated jobs are short.
 MAX_LAG_VERSIONS = 3
 
+_SERVER = "paramserver.server."
+#: The packages whose threads copy and write the state of a server.
+_STATE_PACKAGES = _SERVER, "paramserver.snapshots."
+
 
 @cache
-def _modules_with_clocks() -> list[ModuleType]:
-    packages = "paramserver.server.", "paramserver.worker.", "paramserver.pull_push.", retry.__name__
-    modules = [m for name, m in sys.modules.items() if name.startswith(packages)]
-    return [module for module in modules if getattr(module, "time", None) is time]
+def _modules_with(name: str, value: object, *packages: str) -> list[ModuleType]:
+    """Return the modules in some packages that have imported a value."""
+    modules = [module for module_name, module in sys.modules.items() if module_name.startswith(packages)]
+    return [module for module in modules if vars(module).get(name) is value]
 
 
 class _JobTexts:
@@ -100,26 +110,17 @@ class _ProgramIds:
         return self
 
 
-class _NoThread:
-    """A pool whose work goes through the simulated event loop."""
-
-    def __init__(self, **_: object) -> None:
-        pass
-
-    def shutdown(self) -> None:
-        pass
+def _threads() -> Threads:
+    assert Process.current is not None
+    return Process.current.threads
 
 
-class _Thread:
-    """A pool with one thread whose shutdown does not wait."""
-
-    def __init__(self, **_: object) -> None:
-        pass
-
-    def shutdown(self) -> None:
-        process = Process.current
-        assert process is not None
-        process.io_time = max(process.io_time, process.thread_time(self))
+def _halves(*arrays: Any, rows: int = 0) -> Iterator[slice]:
+    """Imitate `row_blocks` for large arrays, which have several blocks. A thread pauses between them."""
+    for block in row_blocks(*arrays, rows=rows or (len(arrays[0]) + 1) // 2):
+        if block.start:
+            _threads().pause()
+        yield block
 
 
 @contextmanager
@@ -127,7 +128,7 @@ def surroundings(
     clock: Clock,
     network: Network,
     rng: Random,
-    chunk_bytes: int,
+    scenario: Scenario,
     store_class: type[store.Store],
     engine_class: type[Engine],
 ) -> Iterator[None]:
@@ -144,8 +145,19 @@ def surroundings(
         setattr(owner, name, value)
 
     try:
-        for module in _modules_with_clocks():
+        for module in _modules_with(
+            "time", time, _SERVER, "paramserver.worker.", "paramserver.pull_push.", retry.__name__
+        ):
             put(module, "time", now)
+        for module in _modules_with("threading", threading, *_STATE_PACKAGES):
+            put(module, "threading", SimpleNamespace(Lock=lambda: Lock(_threads())))
+        for module in (following, checkpointer, log):
+            put(module, "ThreadPoolExecutor", lambda **_: Executor(_threads()))
+        put(snapshot_format, "is_large", lambda _: scenario.is_large)
+        if scenario.is_large:
+            for module in _modules_with("row_blocks", row_blocks, *_STATE_PACKAGES, tensor_file.__name__):
+                put(module, "row_blocks", _halves)
+        put(store, "_store_ids", itertools.count(1))
         texts = _JobTexts()
         put(Job, "from_json", staticmethod(texts.read))
         put(Job, "from_dict", staticmethod(texts.parse))
@@ -171,10 +183,8 @@ def surroundings(
         put(links, "port_of", lambda _address: 0)
         put(links, "limit_unsent", lambda _port: None)
         put(links, "PartitionServiceStub", PartitionServiceStub)
-        put(following, "ThreadPoolExecutor", _Thread)
         put(partition, "HEARTBEAT_INTERVAL_S", HEARTBEAT_INTERVAL_S)
         put(jobs, "gc", SimpleNamespace(collect=lambda: 0))
-        put(checkpointer, "ThreadPoolExecutor", _NoThread)
         put(disk, "fcntl", Flock())
         put(snapshots, "create", lambda path, _mode: path.open("wb"))
         # Some errors name the process.
@@ -195,7 +205,7 @@ def surroundings(
         put(control, "WATCH_INTERVAL_S", WATCH_INTERVAL_S)
         put(log, "MAX_LAG_VERSIONS", MAX_LAG_VERSIONS)
         for module in (store, training):
-            put(module, "CHUNK_BYTES", chunk_bytes)
+            put(module, "CHUNK_BYTES", scenario.chunk_bytes)
         # Compiled forms give the same bits, and take seconds to compile.
         put(make_optimizer, "__defaults__", (False,))
         logging.disable(logging.CRITICAL)

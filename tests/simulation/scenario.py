@@ -58,6 +58,10 @@ class Scenario:
     keeps_names: bool
     #: The number of servers.
     partitions: int
+    #: The mean duration of a computation in a server's thread.
+    thread_s: float
+    #: Whether the servers treat θ and the tables as large, and so copy them in a thread and in several blocks.
+    is_large: bool
 
     @property
     def jobs(self) -> list[Job]:
@@ -81,6 +85,7 @@ class Scenario:
             f"{jobs}; {self.partitions} servers, {self.workers} workers, "
             f"{len(self.faults)} faults, "
             f"latency {self.latency_s} s, computing {self.compute_s} s, disk {self.disk_s} s, "
+            f"threads {self.thread_s} s, {'large, ' * self.is_large}"
             f"chunks of {self.chunk_bytes} bytes{', wild network' if self.unreliable else ''}"
         )
 
@@ -113,6 +118,8 @@ def draw(rng: Random, focus: Focus) -> Scenario:
         unreliable=unreliable,
         keeps_names=rng.random() < 0.7,
         partitions=partitions,
+        thread_s=rng.choice(focus.thread_s),
+        is_large=rng.random() < focus.large,
     )
     return replace(scenario, faults=_draw_faults(rng, focus, scenario))
 

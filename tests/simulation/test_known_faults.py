@@ -49,6 +49,8 @@ def new_world(servers: int, durability: str = "snapshot", workers: int = 1, **ch
         unreliable=False,
         keeps_names=True,
         partitions=servers,
+        thread_s=0.001,
+        is_large=False,
     )
     return World(0, print, PLAIN, replace(scenario, **changes))
 
