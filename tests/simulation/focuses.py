@@ -86,6 +86,8 @@ class Focus:
     divides: float = 0.4
     #: How often jobs have a table.
     has_rows: float = 0.4
+    #: The values of `table_max_rows` for these jobs.
+    max_rows: tuple[int, ...] = (0, 0, 2, 4, 9)
     #: How often a worker sends all its gradients in one message, as it does after short steps.
     together: float = 0.0
     #: The possible numbers of sites, if workers have their own data. `shards` and `workers` are then those of a site.
@@ -209,6 +211,18 @@ RESTARTS = Focus(
 WEIGHTED_RESTARTS = replace(RESTARTS, modes=("async",), weighted=(True,), partitions=(1, 2))
 #: The job has validation data, and the server dies.
 VALIDATED = replace(CRASHES, modes=("sync",), validates=1.0)
+#: Large tables change and evict while they are copied and written.
+LARGE_TABLES = replace(
+    CRASHES,
+    faults=("stall thread", "checkpoint"),
+    thread_s=(0.1,),
+    large=1.0,
+    partitions=(1, 2),
+    asks=0.0,
+    has_rows=1.0,
+)
+#: The servers connect again while a follower copies its state.
+SLOW_COPIES = replace(LARGE_TABLES, faults=("reset servers while a thread stalls",), thread_s=(0.005,), partitions=(2,))
 #: The machine loses power.
 POWER_CUTS = Focus(durabilities=("snapshot",), faults=_POWER_CUTS, fault_counts=(5, 8), unreliable=0.0)
 #: A bit of a snapshot flips, and the server dies.

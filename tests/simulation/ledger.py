@@ -5,7 +5,7 @@
     by[shard, step]     the number of the worker process that computed it
     chain               changed by a function of its value, shard and step, so its bits show the order of sums
 
-Some jobs also have a table with a row for each gradient, which is 1 once the gradient is in θ.
+Some jobs also have a table with a row for each gradient, see `table`.
 
 The first three are integers, so they are exact in any order. In a weighted job, they are multiplied by the weight.
 With several servers, each part of θ is a separate ledger,
@@ -21,13 +21,11 @@ from typing import Any
 import numpy as np
 
 from paramserver.models.loading.access import Access
-from paramserver.server.partition.embeddings.tablestore import TableStore
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array, Layout
-from paramserver.wire.tensors.partitions import partition_of
 from paramserver.worker.exchange.initial import EarlierState
 from paramserver.worker.scoring import RowRequest, Split
 from tests.support.oracles.tree_order import tree_sum
@@ -63,6 +61,9 @@ class Shape:
         self.updates = job.train.updates or job.train.weighted * (job.train.steps or 0) * self.shards
         self.momentum = job.optimizer.momentum
         self.parts = job.server.servers
+        self.has_rows = bool(options.get("rows"))
+        #: The most rows that one server may keep; 0 for no limit.
+        self.max_rows = math.ceil(job.server.table_max_rows / self.parts)
         sizes = (self.shards, self.steps)
         self._ledger = Layout([("at", sizes), ("by", sizes), ("count", sizes), ("chain", (CHAIN,))], "float64")
         #: Elements of a part.
@@ -129,23 +130,9 @@ def header(shape: Shape, theta: Array, version: int, shard: int, step: int, by: 
     return part
 
 
-def key_of(shape: Shape, shard: int, step: Keys) -> Keys:
-    """Return the keys of the rows of gradients."""
+def key_of(shape: Shape, shard: int, step: int) -> int:
+    """Return the key of a gradient's row."""
     return shard * shape.steps + step
-
-
-def check_rows(shape: Shape, theta: Array, tables: TableStore) -> str:
-    """Check that a server's rows and its part of θ contain the same gradients. Return the mismatch, if any."""
-    keys = np.arange(shape.shards * shape.steps)
-    keys = keys[partition_of(keys, shape.parts) == tables.place.partition]
-    is_in_theta = shape.views(theta)["count"].ravel()[keys]
-    is_in_rows = tables.rows_of(0, keys)[:, 0]
-    if shape.momentum:
-        # With momentum, a row changes again when the next gradient reads it.
-        is_in_rows, is_in_theta = is_in_rows != 0, is_in_theta != 0
-    if np.array_equal(is_in_rows, is_in_theta):
-        return ""
-    return f"rows {is_in_rows.tolist()} of the keys {keys.tolist()} belong to gradients {is_in_theta.tolist()}"
 
 
 def loss(shape: Shape, theta: Array, shard: int, step: int) -> float:
@@ -196,7 +183,7 @@ class GradientComputation:
         self.shape = Shape(job)
         self.methods = BUILT_IN
         self.platform = pb.Platform(arithmetic="simulated")
-        self.tables = {"rows": Table(1)} if options_of(job).get("rows") else {}
+        self.tables = {"rows": Table(1)} if self.shape.has_rows else {}
         self.own: dict[int, dict[str, Array]] = {}
         self._prepared = False
         #: This object also stands in for the job's data.
@@ -208,7 +195,7 @@ class GradientComputation:
 
     def keys(self, shard: int, step: int) -> dict[str, Keys]:
         """Return the key of a gradient, and that of the shard's last one."""
-        return {"rows": key_of(self.shape, shard, np.array([step, max(step - 1, 0)]))}
+        return {"rows": np.array([key_of(self.shape, shard, each) for each in (step, max(step - 1, 0))])}
 
     def has_independent_steps(self, _shard: int) -> bool:
         return True
@@ -238,7 +225,7 @@ class GradientComputation:
     def score(self, theta: dict[str, Array], key: Split, shard: int, block: int | None) -> RowRequest | pb.Scores:
         """Score θ without real data. Site or part i has one row, whose loss is higher by 2 ** i."""
         if self.tables and block is None:
-            return RowRequest(0, {"rows": key_of(self.shape, 0, np.arange(self.shape.steps))})
+            return RowRequest(0, {"rows": np.arange(self.shape.steps)})
         loss = validation_loss(self.shape, self.shape.cut(self.shape.flat(theta)))
         if key == "training":
             return pb.Scores(training=pb.ScoreSums(loss=loss, denominator=1))

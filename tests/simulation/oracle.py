@@ -11,9 +11,11 @@ from typing import NamedTuple
 import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
+from paramserver.snapshots.parameters import Parameters
 from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.tensors.layout import Array
 from tests.simulation.ledger import Shape, header, reference, validation_loss
+from tests.simulation.table import Rows
 from tests.support.oracles.tree_order import tree_sum
 
 
@@ -79,17 +81,19 @@ class Part:
         #: One for each version so far, and for later versions that the server may restore.
         self.thetas: list[Array] = [first]
         self.velocities: list[Array] = [np.zeros_like(first)]
+        self.rows = [Rows()]
         self.clocks: list[tuple[int, ...]] = [(0,) * shards]
         self.origins = [Origin(0, 0)]
         #: Every value that the part ever had, with its version and origin.
         self.known: dict[bytes, tuple[int, set[Origin]]] = {first.tobytes(): (0, set(self.origins))}
 
-    def append(self, theta: Array, velocity: Array, clocks: tuple[int, ...], origin: Origin) -> None:
+    def append(self, theta: Array, velocity: Array, rows: Rows, clocks: tuple[int, ...], origin: Origin) -> None:
         """Advance to the next version."""
         self.forget_after(self.version)
         self.version += 1
         self.thetas.append(theta)
         self.velocities.append(velocity)
+        self.rows.append(rows)
         self.clocks.append(clocks)
         self.origins.append(origin)
         version, origins = self.known.get(theta.tobytes(), (self.version, set()))
@@ -97,7 +101,7 @@ class Part:
 
     def forget_after(self, version: int) -> None:
         """Discard the later versions, which can no longer be restored."""
-        for column in (self.thetas, self.velocities, self.clocks, self.origins):
+        for column in (self.thetas, self.velocities, self.rows, self.clocks, self.origins):
             del column[version + 1 :]
 
 
@@ -260,13 +264,32 @@ class Oracle:
         part.version = 0
         part.forget_after(0)
 
-    def restored(self, number: int, version: int, theta: Array) -> None:
-        """Check a part of θ that a server has read or replayed for a restart, a rollback or a request."""
-        part = self.parts[number]
+    def restored(self, number: int, version: int, parameters: Parameters) -> None:
+        """Check a part that a server has read or replayed for a restart, a rollback or a request."""
         if not self.survives:
             raise self._broken("a job that was not to be kept came back")
-        if version >= len(part.thetas) or theta.tobytes() != part.thetas[version].tobytes():
-            raise self._broken(f"part {number} came back with a θ that version {version} never was")
+        if wrong := self._difference(number, version, parameters):
+            raise self._broken(f"part {number} came back with {wrong}")
+
+    def saved(self, number: int, version: int, parameters: Parameters) -> None:
+        """Check a part that a server has written to a snapshot."""
+        if wrong := self._difference(number, version, parameters):
+            raise self._broken(f"part {number} was saved with {wrong}")
+        for best in filter(None, (parameters.best, parameters.former_best)):
+            if best.theta.tobytes() not in self.parts[number].known:
+                raise self._broken(f"part {number} was saved with a best θ that never was")
+
+    def _difference(self, number: int, version: int, parameters: Parameters) -> str:
+        """Describe how parameters differ from a version of a part; empty if they do not."""
+        part = self.parts[number]
+        if version >= len(part.thetas) or parameters.theta.tobytes() != part.thetas[version].tobytes():
+            return f"a θ that version {version} never was"
+        state = [*parameters.optimizer_state.values()]
+        if self.shape.momentum and not np.array_equal(state, [part.velocities[version]]):
+            return f"a velocity that version {version} never had"
+        if (rows := Rows.of(parameters.tables)) != part.rows[version]:
+            return f"the table {rows}, but version {version} has {part.rows[version]}"
+        return ""
 
     def started(self, version: int) -> None:
         """Continue from the version that all servers have restored."""
@@ -287,7 +310,7 @@ class Oracle:
         number: int,
         version: int,
         gradients: Sequence[GradientHeader],
-        after: Array,
+        parameters: Parameters,
         train: TrainSection,
     ) -> None:
         """Check an update of a part against the gradients that its server claims to have applied."""
@@ -324,11 +347,15 @@ class Oracle:
             ahead = named[0][1] - min(clocks)
             if train.mode == "ssp" and ahead > train.staleness:
                 raise self._broken(f"shard {named[0][0]} is {ahead} steps ahead, allowed are {train.staleness}")
-        after = after.copy()
+        after = parameters.theta.copy()
         told, velocity = self._check_sum(number, version, named, before, after, train)
         self._check_decision(number, Origin(self.starts, version), gradients, told)
         moved_on = tuple(clock + (s in moved) for s, clock in enumerate(clocks))
-        part.append(after, velocity, moved_on, Origin(self.starts, version))
+        weight = self._weight(part, named[0][0], version, train)
+        rows = part.rows[part.version].after(self.shape, number, version, named, weight)
+        part.append(after, velocity, rows, moved_on, Origin(self.starts, version))
+        if wrong := self._difference(number, version, parameters):
+            raise self._broken(f"part {number} was updated to {wrong}")
         if self.undisturbed:
             self._compare(number, after, version)
 

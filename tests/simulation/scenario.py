@@ -76,7 +76,7 @@ class Scenario:
             f"max_delay {j.train.max_delay}), "
             f"{j.data.sites} sites, {j.data.shards} shards, {j.train.steps} steps, {j.train.updates} updates, "
             f"{'weighted, ' * j.train.weighted}"
-            f"momentum {j.optimizer.momentum}, "
+            f"momentum {j.optimizer.momentum}, table_max_rows {j.server.table_max_rows}, "
             f"durability {j.server.durability}, lease {j.server.lease_s} s, snapshots every "
             f"{j.server.snapshot_every_s} s"
             for j in self.jobs
@@ -234,6 +234,7 @@ def draw_job(rng: Random, focus: Focus, sites: int, number: int, durability: str
                 "snapshot_every_s": rng.choice(focus.snapshot_every_s),
                 "lease_s": rng.choice((1.0, 3.0, 10.0)),
                 "stuck_s": rng.choice((1.0, 60.0)),
+                "table_max_rows": rng.choice(focus.max_rows) if has_rows else 0,
             },
         }
     )

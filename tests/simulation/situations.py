@@ -10,6 +10,7 @@ from paramserver.server.engine.engine import Engine
 from paramserver.server.follower.follower import Follower
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.worker_session import Session
+from tests.simulation.table import Rows
 
 #: These are so common that a few hundred ordinary seeds must reach each of them.
 LIFE_SITUATIONS = (
@@ -17,6 +18,14 @@ LIFE_SITUATIONS = (
     "a job is resumed",
     "a job is extended",
     "a request to start a job is refused",
+)
+
+#: The same is true of these.
+STORE_SITUATIONS = (
+    "θ changes while a snapshot is written",
+    "rows change while a snapshot is written",
+    "rows are evicted",
+    "rows are evicted while a snapshot is written",
 )
 
 SITUATIONS = (
@@ -33,6 +42,7 @@ SITUATIONS = (
     "shards move by speed",
     "shards are taken over within a round",
     *LIFE_SITUATIONS,
+    *STORE_SITUATIONS,
 )
 
 
@@ -86,6 +96,14 @@ class Situations:
                 case ev.Rebalanced():
                     self.counts["shards move by speed"] += 1
         self.counts["a worker has several processes"] += isinstance(event, ev.Joined) and event.processes > 1
+
+    def note_update(self, is_writing: bool, before: Rows, after: Rows) -> None:
+        """Observe an update of a server, which may be writing a snapshot."""
+        evicts = after.evicted > before.evicted
+        self.counts["θ changes while a snapshot is written"] += is_writing
+        self.counts["rows change while a snapshot is written"] += is_writing and after != before
+        self.counts["rows are evicted"] += evicts
+        self.counts["rows are evicted while a snapshot is written"] += is_writing and evicts
 
     def look(self, number: int, jobs: JobManager | Follower) -> None:
         """Observe a server after one of its events."""

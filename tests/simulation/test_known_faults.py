@@ -500,3 +500,19 @@ def test_work_that_arrives_again_late_does_not_bring_old_parameters_back(
     new_world(1, lives=(life,)).run(script)
     assert len(sent) > 3
     assert stored_versions == sorted(stored_versions)
+
+
+def test_work_from_before_the_first_theta_that_arrives_again_late_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    send = Context.send
+    early: list[bytes] = []
+
+    def repeat_after_the_layout(context: Context, item: Any) -> None:
+        send(context, item)
+        message = decode_server_message(item)[0] if isinstance(item, bytes) else pb.TrainResponse()
+        if message.HasField("work") and not message.work.store_id:
+            early.append(item)
+        elif message.HasField("layout"):
+            send(context, early[-1])
+
+    monkeypatch.setattr(Context, "send", repeat_after_the_layout)
+    new_world(1).run(lambda world: world.users[0].live())

@@ -16,6 +16,7 @@ from tests.simulation.disk import Disk
 from tests.simulation.focuses import (
     FAULTLESS_SUMS,
     JOB_CHANGES,
+    LARGE_TABLES,
     NAMED,
     SITES_COME_AND_GO,
     SPEEDS,
@@ -26,7 +27,7 @@ from tests.simulation.focuses import (
 from tests.simulation.loop import Clock, Process
 from tests.simulation.reach import IN_TRAINING, KINDS, MIN_SHARES, NO_VERDICT, Reach
 from tests.simulation.seeds import Seed, run_one
-from tests.simulation.situations import LIFE_SITUATIONS, SITUATIONS
+from tests.simulation.situations import LIFE_SITUATIONS, SITUATIONS, STORE_SITUATIONS
 from tests.simulation.world import World
 
 #: One seed for each focus of the ordinary seeds.
@@ -36,6 +37,7 @@ TRACED_SEEDS = range(16)
 #: Where each of the rarer situations is likely.
 LIKELY_IN = {
     **dict.fromkeys(LIFE_SITUATIONS, JOB_CHANGES),
+    **dict.fromkeys(STORE_SITUATIONS, LARGE_TABLES),
     "several sums come in one message": replace(
         FAULTLESS_SUMS, workers=(3,), partitions=(1,), together=1.0, has_rows=0.0
     ),
