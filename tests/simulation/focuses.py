@@ -481,7 +481,15 @@ JOB_CHANGES = Focus(
     unreliable=0.0,
     partitions=(1, 2, 2, 3),
 )
-#: The same with programs.
+#: The servers connect again while one job replaces another.
+SLOW_JOB_CHANGES = replace(
+    JOB_CHANGES,
+    durabilities=("snapshot", "log"),
+    faults=("reset servers while a thread stalls",),
+    triggers=("request", "phase"),
+    partitions=(2, 3),
+)
+#: Like `JOB_CHANGES`, with programs.
 PROGRAM_CHANGES = replace(JOB_CHANGES, ranks=(True, False))
 #: Jobs fail, and other jobs take their place before they are resumed.
 FAILED_JOBS = replace(

@@ -279,7 +279,7 @@ def test_a_change_is_not_confirmed_if_the_job_fails_before_it_is_saved() -> None
         with pytest.raises(grpc.RpcError, match="the job has failed before this was saved"):
             await user.call("Set", pb.SetRequest(changes_json='{"staleness": 9}'))
 
-    new_world(1, disk_s=0.5).run(script)
+    new_world(1, disk_s=0.2).run(script)
 
 
 def test_a_snapshot_that_only_a_follower_has_does_not_close_a_gap_in_its_log() -> None:
