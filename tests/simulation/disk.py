@@ -21,19 +21,25 @@ from typing import NamedTuple, Self
 
 from tests.simulation.loop import Process
 
+#: A directory, and a name in it.
+Place = tuple[str, str]
+
+_NOWHERE = "", ""
+
 
 class Operation(NamedTuple):
     """One change of the disk, and the time at which it takes effect."""
 
     at: float
-    #: create (or link), write, overwrite, truncate, fsync (of a file), mkdir, rename, unlink, sync (of a directory).
+    #: create (or link), write, overwrite, truncate, fsync (of a file), mkdir, rmdir, rename, unlink, sync.
     kind: str
-    #: The directory and the name in it. Empty if the operation affects only the content of a file.
-    place: tuple[str, str]
+    #: Empty if the operation affects only the content of a file.
+    place: Place
     #: The file. A rename identifies it by name instead.
     inode: int
     data: bytes = b""
-    target: str = ""
+    #: The new place of a file that is renamed.
+    target: Place = _NOWHERE
 
 
 class Content:
@@ -68,8 +74,12 @@ class Content:
                     entries[name] = -1
                     self.directories.setdefault(_join(directory, name), {})
             case "rename":
-                if entries is not None and name in entries:
-                    entries[op.target] = entries.pop(name)
+                if entries is not None and name in entries and op.target[0] in self.directories:
+                    self.directories[op.target[0]][op.target[1]] = entries.pop(name)
+            case "rmdir":
+                if entries is not None and not self.directories.get(_join(directory, name)):
+                    entries.pop(name, None)
+                    self.directories.pop(_join(directory, name), None)
             case "unlink":
                 if entries is not None:
                     entries.pop(name, None)
@@ -91,11 +101,13 @@ class Disk:
         self._last_descriptor = 100
         #: Directories and the process that has locked each.
         self.locks: dict[str, Process] = {}
+        #: The files that cannot be read, by inode, and their error numbers.
+        self.unreadable: dict[int, int] = {}
         #: Called after every operation that has succeeded.
         self.watch: Callable[[Operation], None] = lambda _: None
 
     def do(
-        self, kind: str, place: tuple[str, str] = ("", ""), inode: int = 0, data: bytes | memoryview = b"", to: str = ""
+        self, kind: str, place: Place = _NOWHERE, inode: int = 0, data: bytes | memoryview = b"", to: Place = _NOWHERE
     ) -> None:
         """Perform an operation, or raise OSError."""
         process = Process.current
@@ -115,6 +127,8 @@ class Disk:
                 self._operations.append(part)
                 self.content.apply(part)
             raise OSError(number, os.strerror(number))
+        if kind in ("rename", "unlink") and place[1] not in self.content.directories.get(place[0], ()):
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
         operation = Operation(process.io_time, kind, place, inode, data, to)
         self._operations.append(operation)
         self.content.apply(operation)
@@ -143,6 +157,8 @@ class Disk:
             self.do("create", (directory, name), inode)
         else:
             inode = entries[name]
+            if number := self.unreadable.get(inode):
+                raise OSError(number, os.strerror(number))
         return File(self, inode, self.describe(path, inode))
 
     def describe(self, path: str, inode: int) -> int:
@@ -185,8 +201,10 @@ class Disk:
                             kept.append(op._replace(data=op.data[:cut] + bytes(rng.choice((0, len(op.data) - cut)))))
             elif op.kind in ("fsync", "sync"):
                 continue
-            elif i < synced_directories.get(op.place[0], -1) or (i < journal_end if in_order else rng.random() < 0.5):
-                kept.append(op)
+            else:
+                is_synced = any(i < synced_directories.get(directory, -1) for directory, _ in (op.place, op.target))
+                if is_synced or (i < journal_end if in_order else rng.random() < 0.5):
+                    kept.append(op)
         self._settle(kept)
 
     def flip(self, inode: int, rng: Random) -> None:
@@ -195,6 +213,12 @@ class Disk:
         data[int(rng.random() * len(data))] ^= 1 << int(rng.random() * 8)
         self._base.files[inode] = self.content.files[inode] = bytes(data)
         self._operations = [op for op in self._operations if op.inode != inode or op.kind == "create"]
+
+    def change_by_hand(self, kind: str, place: Place, inode: int) -> None:
+        """Remove a file or put it back, as an operator would, and sync the whole disk."""
+        self.content.apply(Operation(0.0, kind, place, inode))
+        self._base = self.content.copy()
+        self._operations = []
 
     def _settle(self, operations: list[Operation]) -> None:
         for operation in operations:
@@ -292,18 +316,22 @@ class Path(PurePosixPath):
         return file
 
     def stat(self) -> os.stat_result:
-        size = 0 if self.is_dir() else len(self.read_bytes())
+        self.disk.read()
+        size = 0 if self.is_dir() else len(self.disk.content.files[self._inode()])
         return os.stat_result((0o100600, 0, 0, 1, 0, 0, size, 0, 0, 0))
 
     def read_bytes(self) -> bytes:
-        self.disk.read()
-        return self.disk.content.files[self._inode()]
+        with self.open("rb"):
+            return self.disk.content.files[self._inode()]
 
     def rename(self, target: Path) -> Path:
-        directory, name = _split(str(self))
-        assert _split(str(target))[0] == directory
-        self.disk.do("rename", (directory, name), to=target.name)
+        self.disk.do("rename", _split(str(self)), to=_split(str(target)))
         return target
+
+    def rmdir(self) -> None:
+        if self.disk.content.directories[str(self)]:
+            raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY))
+        self.disk.do("rmdir", _split(str(self)))
 
     def hardlink_to(self, target: Path) -> None:
         if self.exists():
@@ -317,11 +345,11 @@ class Path(PurePosixPath):
         return self.disk.content.directories[directory][name]
 
     def unlink(self, missing_ok: bool = False) -> None:
-        if not self.exists():
-            if missing_ok:
-                return
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
-        self.disk.do("unlink", _split(str(self)))
+        try:
+            self.disk.do("unlink", _split(str(self)), self._inode())
+        except FileNotFoundError:
+            if not missing_ok:
+                raise
 
 
 class Os:
@@ -401,7 +429,7 @@ def _disk() -> Disk:
     return found
 
 
-def _split(path: str) -> tuple[str, str]:
+def _split(path: str) -> Place:
     parent, _, name = path.rpartition("/")
     return parent or "/", name
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import errno
 import json
+import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from tests.simulation.disk import metadata_of
-from tests.simulation.host import Host
+from paramserver.wire.versions import MARKER_FILE
+from tests.simulation.disk import Place, metadata_of
+from tests.simulation.host import STATE, Host
 from tests.simulation.loop import Process
 from tests.simulation.scenario import Fault
 
@@ -45,6 +47,9 @@ class Faults:
         self._power_cut_hosts: list[Host] = []
         self._sets_in_round = False
         self._resets_in_pause: list[Callable[[], None]] = []
+        #: Each of these brings back a file that is missing or unreadable.
+        self._repairs: list[Callable[[], None]] = []
+        self._repaired_at = -math.inf
         self._is_over = False
         self._postpone_healing()
 
@@ -134,6 +139,14 @@ class Faults:
                 host.stall = fault.number % 3, partial(self._stall, fault)
             case "fail disk" | "fill disk":
                 self._break_disk(fault, host)
+            case "remove snapshot":
+                self._remove_snapshot(fault, host)
+            case "make file unreadable":
+                self._make_unreadable(fault, host)
+            case "damage server.json" if host.process is not None:
+                self._kill(fault.kind, [host], 0.1)
+                if inode := host.files().get((STATE, MARKER_FILE)):
+                    host.disk.flip(inode, self._rng)
             case "damage snapshot" if fault.number % 3:
                 host.trap = fault.number % 20, partial(self._kill_and_damage, host)
             case "damage snapshot":
@@ -161,11 +174,12 @@ class Faults:
 
     def _stall(self, fault: Fault) -> float:
         """Return how long a thread stalls. It is long enough for the servers to connect again."""
+        seconds = fault.duration_s + 20 * self._world.scenario.latency_s + 0.5
         if fault.kind == "stall thread":
             self.count(fault.kind)
         elif (coordinator := self._world.hosts[0].process) is not None:
-            self._after(0.0, partial(self._reset, fault, coordinator))
-        return fault.duration_s + 20 * self._world.scenario.latency_s + 0.5
+            self._after(self._rng.random() * seconds / 2, partial(self._reset, fault, coordinator))
+        return seconds
 
     def _break_disk(self, fault: Fault, host: Host) -> None:
         """Fail every operation that needs space, or random ones of any kind. The duration begins at the first error."""
@@ -184,6 +198,51 @@ class Faults:
 
         host.disk_fault = error_of
 
+    def _remove_snapshot(self, fault: Fault, host: Host) -> None:
+        """Start a server without one of its snapshots, as after an incomplete copy, and put it back later."""
+        self._kill(fault.kind, [host], 0.1)
+        left = [name for directory, name in host.files() if directory == STATE and name.endswith(".safetensors")]
+        file = self._choose_file(host, ".safetensors")
+        # Removing all snapshots of a coordinator is the documented way to abandon its job.
+        if file and (host.number or left != [file[0][1]]):
+            host.disk.change_by_hand("unlink", *file)
+            self._hide(fault, host, file[0], partial(host.disk.change_by_hand, "create", *file))
+
+    def _make_unreadable(self, fault: Fault, host: Host) -> None:
+        """Let every read of one file fail for a while. The server usually restarts, and so needs the file."""
+        if fault.number % 3:
+            self._kill(fault.kind, [host], 0.1)
+        file = self._choose_file(host, self._rng.choice((".safetensors", "")))
+        if file and file[1] not in host.disk.unreadable:
+            host.disk.unreadable[file[1]] = self._rng.choice((errno.EIO, errno.EACCES))
+            self._hide(fault, host, file[0], partial(host.disk.unreadable.pop, file[1]))
+
+    def _choose_file(self, host: Host, suffix: str) -> tuple[Place, int] | None:
+        """Return the place and the inode of a file with this suffix, most often of the newest snapshot."""
+        files = [(place, inode) for place, inode in host.files().items() if place[1].endswith(suffix)]
+        newest = [file for file in files if file[0][0] == STATE and file[0][1].endswith(".safetensors")][-1:]
+        return self._rng.choice(files + newest * 2) if files else None
+
+    def _hide(self, fault: Fault, host: Host, place: Place, repair: Callable[[], Any]) -> None:
+        """Note that a file is missing or unreadable, and repair it later."""
+
+        def end() -> None:
+            if end in self._repairs:
+                self._repairs.remove(end)
+                self._world.tell(f"{host.name} has {place[1][:19]} again")
+                repair()
+                host.hidden_files -= 1
+                self._repaired_at = self._clock.now
+
+        self._world.tell(f"{host.name} cannot read {place[0]}/{place[1][:19]}")
+        host.hidden_files += 1
+        self._repairs.append(end)
+        self._after(0.3 + 3 * fault.duration_s, end)
+
+    def has_hidden_files(self, since: float = 0.0) -> bool:
+        """Return whether a file has been missing or unreadable at any moment since then."""
+        return bool(self._repairs) or self._repaired_at >= since
+
     def _kill_and_damage(self, host: Host) -> None:
         """Kill a server, and flip a bit of its newest snapshot."""
         world, first, was_training = self._world, self._world.hosts[0], self._world.is_training
@@ -191,7 +250,8 @@ class Faults:
         own = host.snapshots()
         # The log may have a gap after the older snapshot, for example after `set`.
         has_log = any(job.server.durability == "log" for job in world.scenario.jobs)
-        if has_log or not own or (host.number, own[-1]) in self._damaged:
+        # With a missing file as well, the older snapshot may be gone.
+        if has_log or self._repairs or not own or (host.number, own[-1]) in self._damaged:
             return
         # The coordinator writes last, so its snapshots are those that were complete.
         complete = first.snapshots()
@@ -280,6 +340,8 @@ class Faults:
         world = self._world
         world.tell("the faults without a duration end")
         self._power_cut_hosts = []
+        for repair in [*self._repairs]:
+            repair()
         for host in world.hosts:
             host.trap = host.stall = host.disk_fault = None
         if world.network.unreliable:

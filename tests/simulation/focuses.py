@@ -36,6 +36,9 @@ FAULTS = (
     *("fail disk",) * 2,
     *("fill disk",) * 3,
     *("damage snapshot",) * 4,
+    *("remove snapshot",) * 3,
+    *("make file unreadable",) * 3,
+    "damage server.json",
     "fail worker",
 )
 
@@ -481,13 +484,12 @@ JOB_CHANGES = Focus(
     unreliable=0.0,
     partitions=(1, 2, 2, 3),
 )
-#: The servers connect again while one job replaces another.
-SLOW_JOB_CHANGES = replace(
+#: Files are missing or unreadable for a while, also those of jobs that have ended.
+HIDDEN_FILES = replace(
     JOB_CHANGES,
-    durabilities=("snapshot", "log"),
-    faults=("reset servers while a thread stalls",),
-    triggers=("request", "phase"),
-    partitions=(2, 3),
+    faults=(*("remove snapshot", "make file unreadable") * 3, "damage server.json", "checkpoint", "export", "stop job"),
+    triggers=("request", "phase", "phase", "update"),
+    extends=0.5,
 )
 #: Like `JOB_CHANGES`, with programs.
 PROGRAM_CHANGES = replace(JOB_CHANGES, ranks=(True, False))

@@ -140,6 +140,9 @@ class Oracle:
         self.corrupted = False
         #: Acknowledgements up to this version may have been sent before the corruption.
         self._corrupted_version = -1
+        #: The highest version that was promised before a corruption, and whether the job has gone back behind it.
+        self._promised_before_corruption = 0
+        self._has_fallen_back = False
         #: When the server last agreed to resume or extend the job.
         self.continued_at = -math.inf
         #: How often steps were undone, and the steps of each shard that the coordinator has applied.
@@ -241,9 +244,20 @@ class Oracle:
 
     def disk_corrupted(self, intact_version: int) -> None:
         """Weaken the guarantees: the restored θ must only be correct, and no older than the snapshot that is left."""
+        self._promised_before_corruption = max(self._promised_before_corruption, self.promised_version)
         self.promised_version, self.promised_end = min(self.promised_version, intact_version), None
         self.corrupted = True
         self._corrupted_version = max(len(part.thetas) for part in self.parts) - 1
+
+    def check_warning(self, version: int, has_warning: bool) -> None:
+        """Check that a job which continues or ends at this version warns of a fallback if there was one."""
+        self._has_fallen_back |= version < self._promised_before_corruption
+        if self._has_fallen_back and not has_warning:
+            raise self._broken(
+                f"version {self._promised_before_corruption} was lost, and version {version} has no warning"
+            )
+        if has_warning and not self.corrupted:
+            raise self._broken("the job warns of a fallback, but no snapshot was damaged")
 
     def server_died(self) -> None:
         """Forget the state that was only in the server's memory."""
@@ -268,11 +282,25 @@ class Oracle:
         """Check a part that a server has read or replayed for a restart, a rollback or a request."""
         if not self.survives:
             raise self._broken("a job that was not to be kept came back")
-        if wrong := self._difference(number, version, parameters):
+        # After a fallback, a coordinator that restarts reads the skipped snapshot, but must not continue from it.
+        is_skipped = self.corrupted and parameters.theta.tobytes() in self.parts[number].known
+        if not is_skipped and (wrong := self._difference(number, version, parameters)):
             raise self._broken(f"part {number} came back with {wrong}")
 
-    def saved(self, number: int, version: int, parameters: Parameters) -> None:
-        """Check a part that a server has written to a snapshot."""
+    def activated(self, number: int, version: int, parameters: Parameters) -> None:
+        """Check a part from which a server continues."""
+        if wrong := self._difference(number, version, parameters):
+            raise self._broken(f"part {number} continues from {wrong}")
+        self.parts[number].version = version
+
+    def saved(self, number: int, version: int, parameters: Parameters | None) -> None:
+        """Check a part that a server has written to a snapshot; None if the job is saved at its beginning."""
+        if parameters is None:
+            if self.promised_version:
+                raise self._broken(
+                    f"part {number} was saved without θ, but version {self.promised_version} was promised"
+                )
+            return
         if wrong := self._difference(number, version, parameters):
             raise self._broken(f"part {number} was saved with {wrong}")
         for best in filter(None, (parameters.best, parameters.former_best)):

@@ -36,7 +36,7 @@ from paramserver.server.storage import snapshot as snapshot_format
 from paramserver.server.storage import state_directory as snapshots
 from paramserver.server.storage import wal as log
 from paramserver.server.storage import wal_writer
-from paramserver.snapshots import snapshot
+from paramserver.snapshots import files, newest, snapshot
 from paramserver.system import disk
 from paramserver.system.mapped_files import row_blocks
 from paramserver.wire.job.schema import Job
@@ -58,6 +58,9 @@ HEARTBEAT_INTERVAL_S = 3.0
 
 #: The simulated jobs are short.
 MAX_LAG_VERSIONS = 3
+
+#: The date of every run, in seconds since 1970.
+_EPOCH_S = 1.8e9
 
 _SERVER = "paramserver.server."
 #: The packages whose threads copy and write the state of a server.
@@ -133,7 +136,8 @@ def surroundings(
     engine_class: type[Engine],
 ) -> Iterator[None]:
     """Let the real code run on a simulated clock, network and disk."""
-    now = SimpleNamespace(monotonic=lambda: clock.now, perf_counter=lambda: clock.now, time=lambda: clock.now)
+    now = SimpleNamespace(monotonic=lambda: clock.now, perf_counter=lambda: clock.now)
+    now.time = lambda: _EPOCH_S + clock.now
     now.sleep = lambda seconds: wait(asyncio.sleep(seconds))
     level = logging.root.manager.disable
     before: list[tuple[object, str, Any]] = []
@@ -186,7 +190,9 @@ def surroundings(
         put(partition, "HEARTBEAT_INTERVAL_S", HEARTBEAT_INTERVAL_S)
         put(jobs, "gc", SimpleNamespace(collect=lambda: 0))
         put(disk, "fcntl", Flock())
-        put(snapshots, "create", lambda path, _mode: path.open("wb"))
+        for module in (snapshots, newest):
+            put(module, "create", lambda path, _mode: path.open("wb"))
+        put(files, "os", SimpleNamespace(path=SimpleNamespace(lexists=lambda path: path.exists())))
         # Some errors name the process.
         put(identity, "os", SimpleNamespace(getpid=lambda: 1, urandom=os.urandom))
         Stream.network = network

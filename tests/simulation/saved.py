@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from paramserver.snapshots.files import SNAPSHOT_NAME
 from paramserver.snapshots.snapshot import parse
-from tests.simulation.disk import Disk, Operation
+from tests.simulation.disk import Disk, Operation, Place
 from tests.simulation.oracle import Oracle
 
 
@@ -20,18 +20,18 @@ class SavedSnapshots:
     def __init__(self, number: int, disk: Disk, oracles: Mapping[str, Oracle], found: list[str]) -> None:
         self._number, self._disk, self._oracles, self._found = number, disk, oracles, found
         self._checked: set[int] = set()
-        #: The directory and the name of a new snapshot, until the server tries to sync that directory.
-        self._unsynced: tuple[str, str] | None = None
+        #: A new snapshot, until the server tries to sync its directory.
+        self._unsynced: Place | None = None
 
     def on_operation(self, operation: Operation) -> None:
         """Check a disk operation that has succeeded."""
         directory, name = operation.place
         if operation.kind == "rename" and (name == "snapshot.partial" or name.startswith("staged-")):
-            self._unsynced = directory, operation.target
-            inode = self._disk.content.directories[directory][operation.target]
+            self._unsynced = folder, new_name = operation.target
+            inode = self._disk.content.directories[folder][new_name]
             if inode not in self._checked:
                 self._checked.add(inode)
-                self._check(operation.target, self._disk.content.files[inode])
+                self._check(new_name, self._disk.content.files[inode])
         elif self._unsynced is not None and directory == self._unsynced[0]:
             if operation.kind == "sync":
                 self._unsynced = None
@@ -47,5 +47,4 @@ class SavedSnapshots:
             self._found.append(f"server {self._number} saves a snapshot that does not have its checksum")
             return
         snapshot = parse(content)
-        if snapshot.parameters is not None:
-            self._oracles[snapshot.job_id].saved(self._number, snapshot.version, snapshot.parameters)
+        self._oracles[snapshot.job_id].saved(self._number, snapshot.version, snapshot.parameters)

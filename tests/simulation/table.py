@@ -59,7 +59,7 @@ class Rows(NamedTuple):
                 rows[key] = Row(row.value - velocity, velocity * bool(shape.momentum), version * bool(shape.max_rows))
         if not 0 < shape.max_rows < len(rows):
             return Rows(rows, self.evicted)
-        # A full table drops an eighth of its rows: the oldest, then those that have changed least, then the lowest keys.
+        # A full table drops an eighth of its rows. It prefers the oldest, the least changed, and the lowest keys.
         ranked = sorted(rows, key=lambda key: (rows[key].touched, abs(rows[key].value), key), reverse=True)
         kept = ranked[: shape.max_rows - shape.max_rows // 8]
         return Rows({key: rows[key] for key in kept}, self.evicted + len(rows) - len(kept))

@@ -23,7 +23,7 @@ from paramserver.worker.exchange.server import Server
 from tests.simulation.focuses import Focus
 from tests.simulation.host import Host
 from tests.simulation.network import WORK_TAG, Context
-from tests.simulation.scenario import Life, Scenario, as_program, draw_job
+from tests.simulation.scenario import Fault, Life, Scenario, as_program, draw_job
 from tests.simulation.user import User
 from tests.simulation.world import World
 
@@ -516,3 +516,63 @@ def test_work_from_before_the_first_theta_that_arrives_again_late_is_skipped(mon
 
     monkeypatch.setattr(Context, "send", repeat_after_the_layout)
     new_world(1).run(lambda world: world.users[0].live())
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_servers_that_connect_again_while_any_thread_stalls_in_a_change_of_job_lose_nothing(victim: int) -> None:
+    stalls = []
+
+    async def script(world: World) -> None:
+        (first, second), host = world.users, world.hosts[victim]
+
+        def reset() -> None:
+            for connection in [*world.network.connections]:
+                if connection.processes[0] is world.hosts[0].process:
+                    connection.reset()
+
+        def stall() -> float:
+            stalls.append(world.clock.now)
+            world.clock.at(world.clock.now + 0.5, None, reset)
+            return 3.0
+
+        await first.submit()
+        await second.submit()
+        await until(lambda: world.faults.progress["update"] == STEPS)
+        assert first.oracle.promised_version
+        host.stall = len(stalls), stall
+        await until(lambda: world.current_user is second)
+        host.stall = None
+        assert [await first.watch(), await second.watch()] == ["done"] * 2
+
+    for runs in itertools.count(1):
+        new_world(2, "log").run(script)
+        if len(stalls) < runs:
+            break
+    assert len(stalls) > 2
+
+
+def test_a_job_still_takes_snapshots_after_the_next_one_was_refused() -> None:
+    async def script(world: World) -> None:
+        (user, other), host = world.users, world.hosts[0]
+        await stop_after(world, user, 2)
+        host.disk_fault = lambda _operation: errno.ENOSPC
+        with pytest.raises(grpc.RpcError, match="No space left"):
+            await other.call("Submit", pb.SubmitRequest(job_id=other.job_id, job_json=other.life.job.to_json()))
+        host.disk_fault = None
+        await user.call("Snapshot", pb.SnapshotRequest(job_id=user.job_id))
+
+    new_world(1).run(script)
+
+
+def test_a_follower_that_started_without_its_snapshots_finds_them_when_they_are_put_back() -> None:
+    async def script(world: World) -> None:
+        user, follower = world.users[0], world.hosts[1]
+        await user.submit()
+        await until(lambda: world.faults.progress["update"] == 2)
+        await user.checkpoint()
+        while any(name.endswith(".safetensors") for _, name in follower.files()):
+            world.faults.inject(Fault("update", 0, 0.0, "remove snapshot", 7, 1.0))
+        await until(lambda: "no readable state" in world.coordinator.wait_reason)
+        assert await user.watch() == "done"
+
+    new_world(2).run(script)

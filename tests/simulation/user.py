@@ -112,12 +112,15 @@ class User:
         world = self._world
         world.faults.on_progress("request")
         while True:
+            asked_at = world.clock.now
             try:
-                return (await self.call(method, request))[0]
+                reply = (await self.call(method, request))[0]
+                if method != "Resume" or reply.resumed or not world.faults.has_hidden_files(asked_at):
+                    return reply
             except grpc.aio.AioRpcError as error:
                 if "nothing was deleted" in (error.details() or ""):
-                    world.state_is_unusable(error.details())
-                if method == "Resume" and error.code() is _JOB_FAILED:
+                    world.servers_refuse(error.details())
+                if method == "Resume" and error.code() is _JOB_FAILED and not world.faults.has_hidden_files(asked_at):
                     return pb.ResumeResponse(resumed=False)
                 if method == "Submit" and error.code() is _JOB_FAILED:
                     # An earlier attempt was accepted, and the job has ended since. `watch` checks that nothing is lost.
@@ -149,6 +152,7 @@ class User:
         """Watch the job to its end, and return its state, "abandoned" or "lost"."""
         step = 0
         while True:
+            asked_at = self._world.clock.now
             try:
                 async for reply in self._stream("Watch", pb.WatchRequest(job_id=self.job_id, after_step=step)):
                     status = Status(reply.status)
@@ -162,7 +166,7 @@ class User:
                     if status.state in ("done", "failed", "stopped") and not reply.points:
                         return self._check_end(status)
             except grpc.aio.AioRpcError as error:
-                if error.code() in (_JOB_LOST, _JOB_FAILED):
+                if error.code() in (_JOB_LOST, _JOB_FAILED) and not self._world.faults.has_hidden_files(asked_at):
                     self._world.tell(f"client: Watch of {self.job_id}: {error.details()}")
                     if self.oracle.promised_version or (self.oracle.survives and error.code() is _JOB_LOST):
                         self._world.state_is_unusable(f"a job that was accepted is gone: {error.details()}")
@@ -172,6 +176,8 @@ class User:
 
     def _check_end(self, status: Status) -> str:
         world, oracle = self._world, self.oracle
+        if status.version:
+            oracle.check_warning(status.version, any("fell back" in text for text in status.warnings))
         if status.state == "failed":
             if not self.may_fail(status.reason):
                 raise Violation(f"the job failed: {status.reason}")
@@ -185,11 +191,13 @@ class User:
         return status.state
 
     async def export(self) -> bool:
-        """Read θ, and check that it is no older than was promised. Return False if a server was not reached."""
-        oracle, promised = self.oracle, self.oracle.promised_version
+        """Read θ, and check that it is no older than was promised. Return False if it must be tried again."""
+        oracle, promised, asked_at = self.oracle, self.oracle.promised_version, self._world.clock.now
         try:
             replies = await self.call("Pull", pb.PullRequest(job_id=self.job_id))
         except grpc.aio.AioRpcError as error:
+            if self._world.faults.has_hidden_files(asked_at):
+                return False
             is_temporary = error.code() is _UNREACHABLE or any(
                 words in (error.details() or "") for words in ("is waiting for its turn", "is not safe")
             )
