@@ -35,7 +35,7 @@ class Operation(NamedTuple):
     kind: str
     #: Empty if the operation affects only the content of a file.
     place: Place
-    #: The file. A rename identifies it by name instead.
+    #: The file, if the operation has one.
     inode: int
     data: bytes = b""
     #: The new place of a file that is renamed.
@@ -74,8 +74,11 @@ class Content:
                     entries[name] = -1
                     self.directories.setdefault(_join(directory, name), {})
             case "rename":
-                if entries is not None and name in entries and op.target[0] in self.directories:
-                    self.directories[op.target[0]][op.target[1]] = entries.pop(name)
+                # If earlier operations were lost, the old name may be missing, or belong to another file.
+                if entries is not None and op.target[0] in self.directories:
+                    entries.pop(name, None)
+                    self.files.setdefault(op.inode, b"")
+                    self.directories[op.target[0]][op.target[1]] = op.inode
             case "rmdir":
                 if entries is not None and not self.directories.get(_join(directory, name)):
                     entries.pop(name, None)
@@ -127,8 +130,8 @@ class Disk:
                 self._operations.append(part)
                 self.content.apply(part)
             raise OSError(number, os.strerror(number))
-        if kind in ("rename", "unlink") and place[1] not in self.content.directories.get(place[0], ()):
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+        if kind in ("rename", "unlink"):
+            inode = Path(*place)._inode()
         operation = Operation(process.io_time, kind, place, inode, data, to)
         self._operations.append(operation)
         self.content.apply(operation)
@@ -212,7 +215,7 @@ class Disk:
         data = bytearray(self.content.files[inode])
         data[int(rng.random() * len(data))] ^= 1 << int(rng.random() * 8)
         self._base.files[inode] = self.content.files[inode] = bytes(data)
-        self._operations = [op for op in self._operations if op.inode != inode or op.kind == "create"]
+        self._operations = [op for op in self._operations if op.inode != inode or op.place != _NOWHERE]
 
     def change_by_hand(self, kind: str, place: Place, inode: int) -> None:
         """Remove a file or put it back, as an operator would, and sync the whole disk."""
@@ -346,7 +349,9 @@ class Path(PurePosixPath):
 
     def unlink(self, missing_ok: bool = False) -> None:
         try:
-            self.disk.do("unlink", _split(str(self)), self._inode())
+            # A file that does not exist costs no operation.
+            self._inode()
+            self.disk.do("unlink", _split(str(self)))
         except FileNotFoundError:
             if not missing_ok:
                 raise

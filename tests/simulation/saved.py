@@ -27,11 +27,10 @@ class SavedSnapshots:
         """Check a disk operation that has succeeded."""
         directory, name = operation.place
         if operation.kind == "rename" and (name == "snapshot.partial" or name.startswith("staged-")):
-            self._unsynced = folder, new_name = operation.target
-            inode = self._disk.content.directories[folder][new_name]
-            if inode not in self._checked:
-                self._checked.add(inode)
-                self._check(new_name, self._disk.content.files[inode])
+            self._unsynced = operation.target
+            if operation.inode not in self._checked:
+                self._checked.add(operation.inode)
+                self._check(operation.target[1], self._disk.content.files[operation.inode])
         elif self._unsynced is not None and directory == self._unsynced[0]:
             if operation.kind == "sync":
                 self._unsynced = None

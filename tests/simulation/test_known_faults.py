@@ -448,6 +448,7 @@ def test_a_client_is_told_to_read_again_if_a_follower_has_lost_its_copy_of_theta
         commands.to_server.stall(1.0)
         world.clock.at(world.clock.now + 0.5, None, commands.reset)
         assert not await user.export()
+        await until(lambda: world.leads == 2)
         assert await user.export()
 
     new_world(2).run(script)
@@ -576,3 +577,30 @@ def test_a_follower_that_started_without_its_snapshots_finds_them_when_they_are_
         assert await user.watch() == "done"
 
     new_world(2).run(script)
+
+
+def test_rows_that_a_follower_sends_after_the_end_of_the_job_are_not_taken_for_a_wrong_theta(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    send = Context.send
+    held: list[tuple[Context, bytes]] = []
+
+    def hold_rows(context: Context, item: Any) -> None:
+        if isinstance(item, bytes) and decode_server_message(item)[0].HasField("rows"):
+            held.append((context, item))
+        else:
+            send(context, item)
+
+    async def script(world: World) -> None:
+        user = world.users[0]
+        await user.submit()
+        await until(lambda: len(held) == 2)
+        await user.stop()
+        await asyncio.sleep(0.5)
+        for context, item in held:
+            send(context, item)
+        await asyncio.sleep(0.5)
+
+    monkeypatch.setattr(Context, "send", hold_rows)
+    job = draw_job(Random(0), replace(PLAIN, has_rows=1.0), 0, 1, "snapshot", 2)
+    new_world(2, lives=(Life(job, None, math.inf, False, True),)).run(script)

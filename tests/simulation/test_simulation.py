@@ -6,13 +6,16 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from tests.simulation.disk import Disk
+from tests.simulation.disk import Disk, Os
+from tests.simulation.disk import Path as SimulatedPath
 from tests.simulation.focuses import (
     FAULTLESS_SUMS,
     JOB_CHANGES,
@@ -115,6 +118,41 @@ def test_a_fault_before_the_first_update_does_not_count_as_one_during_training()
     world.scenario = replace(world.scenario, faults=(fault._replace(trigger="phase", count=2, delay_s=0.0),))
     world.run()
     assert (world.faults.at_start, world.faults.in_training) == ({"kill worker": 1}, {})
+
+
+def test_a_rename_that_survives_a_power_cut_names_the_file_that_was_renamed() -> None:
+    def write(disk: Disk) -> None:
+        disk.open("/partial", write=True)
+        SimulatedPath("/partial").unlink()
+        file = disk.open("/partial", write=True)
+        file.write(b"data")
+        Os(Random(0)).fsync(file.fileno())
+        SimulatedPath("/partial").rename(SimulatedPath("/file"))
+
+    for seed in range(100):
+        process = Process("writer", Clock(), lambda: 0.0)
+        process.disk = disk = Disk(lambda: 0.0)
+        process.run(partial(write, disk))
+        disk.power_lost(process.clock.now, Random(seed))
+        inode = disk.content.directories["/"].get("file")
+        assert inode is None or disk.content.files[inode] == b"data"
+
+
+def test_a_thread_proceeds_between_other_events_until_its_process_is_killed() -> None:
+    process, steps = Process("server", Clock(), lambda: 1.0), []
+
+    def count() -> None:
+        for step in range(5):
+            steps.append(step)
+            process.threads.pause()
+
+    process.run(lambda: process.threads.submit(None, count))
+    process.clock.at(process.clock.now + 2.5, None, process.kill)
+    with suppress(IndexError):
+        while True:
+            process.clock.step()
+    process.clean_up()
+    assert steps == [0, 1]
 
 
 def test_a_power_cut_can_still_lose_what_a_killed_process_had_not_synced() -> None:
