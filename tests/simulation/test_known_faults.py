@@ -586,7 +586,8 @@ def test_rows_that_a_follower_sends_after_the_end_of_the_job_are_not_taken_for_a
     held: list[tuple[Context, bytes]] = []
 
     def hold_rows(context: Context, item: Any) -> None:
-        if isinstance(item, bytes) and decode_server_message(item)[0].HasField("rows"):
+        # The third step is the first that needs rows of both servers.
+        if isinstance(item, bytes) and decode_server_message(item)[0].rows.version == 2:
             held.append((context, item))
         else:
             send(context, item)
