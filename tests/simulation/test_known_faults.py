@@ -21,7 +21,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.worker.exchange.server import Server
 from tests.simulation.focuses import Focus
-from tests.simulation.host import Host
+from tests.simulation.host import STATE, Host
 from tests.simulation.network import WORK_TAG, Context
 from tests.simulation.scenario import Fault, Life, Scenario, as_program, draw_job
 from tests.simulation.user import User
@@ -605,3 +605,27 @@ def test_rows_that_a_follower_sends_after_the_end_of_the_job_are_not_taken_for_a
     monkeypatch.setattr(Context, "send", hold_rows)
     job = draw_job(Random(0), replace(PLAIN, has_rows=1.0), 0, 1, "snapshot", 2)
     new_world(2, lives=(Life(job, None, math.inf, False, True),)).run(script)
+
+
+def test_a_follower_deletes_no_snapshot_if_it_cannot_sync_its_commit() -> None:
+    async def script(world: World) -> None:
+        (user, other), follower = world.users, world.hosts[1]
+        await stop_after(world, user, 2)
+        before, failures = follower.snapshots(), []
+
+        def error_of(operation: str) -> int:
+            names = [name for _, name in follower.files() if name.endswith(".safetensors")]
+            is_committed = len({name.split("-")[1] for name in names}) > 1
+            if is_committed and operation == "sync":
+                failures.append(operation)
+                return errno.EIO
+            return 0
+
+        follower.disk_fault = error_of
+        await other.submit()
+        assert failures
+        assert {*before} <= {inode for (folder, _), inode in follower.files().items() if folder == STATE}
+        follower.disk_fault = None
+        assert await other.watch() == "done"
+
+    new_world(2).run(script)
