@@ -39,6 +39,6 @@ def check_fresh_start(folder: Path, tag: str, damaged: Mapping[Path, str]) -> No
         f"state directory {folder}: the job has no readable snapshot with parameters; nothing was deleted",
         *(f"  {each}" for each in problems),
         "restore the snapshot from a backup, or, to train again from the beginning, move these files away:",
-        *(f"  {file}" for file in [*damaged, *(file for _, file in logs)]),
+        *(f"  {file}" for file in [*damaged, *(file for _, file in logs), *folder.glob("newest-*")]),
     ]
     raise StateError("\n".join(lines))

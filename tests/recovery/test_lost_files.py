@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import shutil
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import paramserver as ps
@@ -16,7 +18,7 @@ from tests.support.processes.servers import Servers, kill
 from tests.support.storage.disk_faults import flip, missing, unreadable
 from tests.support.workloads.counting import ONE, connect, count, total
 
-FALLBACK = "the job fell back to version 3"
+FALLBACK = "lost the updates that it had saved after version 3"
 
 
 def state_of(cluster: Cluster, partition: int) -> Path:
@@ -109,3 +111,15 @@ def test_a_damaged_snapshot_that_the_log_makes_up_for_leaves_no_warning(
     servers.kill(1)
     assert total(servers.addresses, "job") == 7
     assert "fell back" not in caplog.text
+
+
+def test_a_run_directory_keeps_the_warning_of_a_fallback(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    x = np.linspace(-1, 1, 20).reshape(-1, 1)
+    train = partial(ps.train, "linear_regression", (x, 2 * x[:, 0]), run=tmp_path / "run", workers=0, optimizer="sgd")
+    train(steps=3)
+    train(steps=6)
+    flip(snapshot_files(tmp_path / "run" / "state")[-1])
+    for read in (partial(train, steps=9), partial(train, steps=9), partial(ps.load, tmp_path / "run")):
+        caplog.clear()
+        read()
+        assert "the job fell back to an older snapshot" in caplog.text

@@ -102,7 +102,7 @@ def test_an_earlier_job_with_a_damaged_result_is_refused_and_keeps_the_file(clus
     flip(result)
     with pytest.raises(ps.JobFailed, match="no longer has its parameters"):
         total(servers.addresses, "job")
-    with pytest.raises(ps.RequestError, match=r"is damaged; nothing was deleted.*choose a new name"):
+    with pytest.raises(ps.RequestError, match=r"is damaged or missing; nothing was deleted.*choose a new name"):
         count(servers.addresses, "job", steps=7)
     flip(result)
     assert count(servers.addresses, "job", steps=7) == ([5, 6], 7)

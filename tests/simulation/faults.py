@@ -201,10 +201,7 @@ class Faults:
     def _remove_snapshot(self, fault: Fault, host: Host) -> None:
         """Start a server without one of its snapshots, as after an incomplete copy, and put it back later."""
         self._kill(fault.kind, [host], 0.1)
-        left = [name for directory, name in host.files() if directory == STATE and name.endswith(".safetensors")]
-        file = self._choose_file(host, ".safetensors")
-        # Removing all snapshots of a coordinator is the documented way to abandon its job.
-        if file and (host.number or left != [file[0][1]]):
+        if file := self._choose_file(host, ".safetensors"):
             host.disk.change_by_hand("unlink", *file)
             self._hide(fault, host, file[0], partial(host.disk.change_by_hand, "create", *file))
 

@@ -10,10 +10,11 @@ from collections.abc import Mapping
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
 from paramserver.snapshots.engine_state import Topic
-from paramserver.wire.job.states import DIVERGED, NO_BETTER_THAN_CONSTANT
+from paramserver.wire.job.states import DIVERGED, FELL_BACK, NO_BETTER_THAN_CONSTANT
 
 #: The phrase that each topic adds to a job's reason. "stalled" needs none, because the reason already says so.
 _SUMMARIES: Mapping[Topic, str] = {
+    "fallback": FELL_BACK,
     "diverged": DIVERGED,
     "no_gain": NO_BETTER_THAN_CONSTANT,
     "never_pushed": "some ranks took no part",

@@ -17,6 +17,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import JobError, StateError
 from paramserver.wire.job.methods import Loader
 from paramserver.wire.job.schema import Changed
+from paramserver.wire.job.states import FELL_BACK
 
 log = logging.getLogger(__name__)
 
@@ -64,8 +65,8 @@ def note_fallback(snapshot: Snapshot, saved_version: int) -> Snapshot:
     if state is None or state.version >= saved_version or "fallback" in state.warnings:
         return snapshot
     text = (
-        f"a snapshot was damaged, so the job fell back to version {state.version} and lost the updates that it had "
-        "saved after that. The servers' logs name the damaged file"
+        f"{FELL_BACK}, because a newer one was damaged, and lost the updates that it had saved after version "
+        f"{state.version}. The servers' logs name the damaged file"
     )
     log.warning("job %s: %s", snapshot.job_id, text)
     return replace(snapshot, engine=state.model_copy(update={"warnings": {**state.warnings, "fallback": text}}))

@@ -7,11 +7,14 @@ that could be damaged, and one rename changes it. It is written after the snapsh
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from paramserver.snapshots.files import tag_of
 from paramserver.system import disk
 from paramserver.system.new_files import PRIVATE_MODE, create
+from paramserver.wire.errors import StateError
 
 RECORD_NAME = re.compile(r"newest-(\d{1,20})-(\d{10}-[0-9a-f]{8}-[0-9a-f]{64})")
 
@@ -28,6 +31,23 @@ class Newest(NamedTuple):
 def read_newest(folder: Path) -> Newest | None:
     """Return the record of a state directory; None if it has none. Raises `OSError`."""
     return max(_records(folder).values(), default=None)
+
+
+def check_not_missing(record: Newest | None, files: Sequence[Path]) -> None:
+    """Check that the recorded snapshot or a later one is among the snapshots of its folder, which are sorted.
+
+    Raises:
+        StateError: if it is not.
+    """
+    if record is None or any(file.name[:10] >= record.file.name[:10] for file in files):
+        return
+    way_on = "create an empty file of that name: the job then falls back to the snapshot before it"
+    if not any(tag_of(file) == tag_of(record.file) for file in files):
+        way_on = "restore a backup, or abandon the job: move the *.safetensors, *.log and newest-* files elsewhere"
+    raise StateError(
+        f"snapshot {record.file} is missing, and the job had saved version {record.version}; nothing was deleted. "
+        f"Put the file back. If it is lost, {way_on}"
+    )
 
 
 def write_newest(newest: Newest) -> None:

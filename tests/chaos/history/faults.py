@@ -118,8 +118,7 @@ def _limit(cluster: Cluster, node: Node, kind: int, limit: int, repair: ExitStac
 def _change_file(name: str, node: Node, repair: ExitStack) -> bool:
     pattern = "server.json" if name == "damaged server.json" else "*.safetensors"
     files = [*node.state.glob(pattern)]
-    # A server without any snapshot starts without its job, as docs/guarantees.md says.
-    if len(files) < (2 if name == "hidden snapshot" else 1):
+    if not files:
         return False
     file = max(files)
     match name:

@@ -84,11 +84,24 @@ def test_a_follower_misses_only_a_snapshot_that_all_servers_have_saved(tmp_path:
     refused_untouched(tmp_path, f"{confirmed} is missing")
 
 
-def test_moving_all_snapshots_away_abandons_the_job(tmp_path: Path) -> None:
+def test_a_job_without_any_snapshot_is_abandoned_only_with_its_record(tmp_path: Path) -> None:
     for file in save(tmp_path, 3, 7):
         file.unlink()
+    refused_untouched(tmp_path, r"is missing.*abandon the job: move .* newest-\* files")
+    with pytest.raises(StateError, match="is missing"):
+        rewrite(tmp_path, lambda old: old, lambda _: None)
+    next(tmp_path.glob("newest-*")).unlink()
     save(tmp_path, 1, job_id="next")
     assert recovered(tmp_path) == (1, [])
+
+
+def test_a_leftover_of_an_earlier_job_does_not_replace_a_missing_first_snapshot(tmp_path: Path) -> None:
+    [leftover] = save(tmp_path, 7)
+    content = leftover.read_bytes()
+    [first] = save(tmp_path, 0, job_id="next")
+    leftover.write_bytes(content)
+    first.unlink()
+    refused_untouched(tmp_path, f"{first} is missing")
 
 
 @pytest.mark.parametrize("has_record", [True, False])
@@ -129,7 +142,8 @@ def test_a_restart_after_setting_aside_still_knows_of_the_fallback(tmp_path: Pat
 def test_a_snapshot_that_is_put_back_too_late_is_set_aside(tmp_path: Path) -> None:
     [file] = save(tmp_path, 7)
     content = file.read_bytes()
-    file.unlink()
+    for each in (file, *tmp_path.glob("newest-*")):
+        each.unlink()
     with opened(tmp_path) as directory:
         file.write_bytes(content)
         directory.begin(Snapshot("next", JOB))

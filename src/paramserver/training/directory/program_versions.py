@@ -103,7 +103,7 @@ class ProgramVersion(NamedTuple):
         if not self.state.exists():
             return False
         try:
-            if (newest := read_newest(self.state)) is not None and newest.version and snapshot_files(self.state):
+            if (newest := read_newest(self.state)) is not None and newest.version:
                 return True
             for file in snapshot_files(self.state):
                 engine = read_metadata(file)["engine"]

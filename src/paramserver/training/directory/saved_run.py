@@ -15,9 +15,16 @@ from paramserver.training.directory.files import LOGS_FOLDER, STATE_FOLDER, resu
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import FELL_BACK
 from paramserver.wire.versions import check_folder
 
 log = logging.getLogger(__name__)
+
+
+def warn_of_fallback(folder: Path) -> None:
+    """Log a warning if the result in a directory has lost updates to a damaged snapshot."""
+    if FELL_BACK in str(result_entry(folder, "reason")):
+        log.warning("the run in %s has lost saved updates: %s, because a newer one was damaged", folder, FELL_BACK)
 
 
 def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
@@ -30,6 +37,7 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
         RequestError: if there is no model yet, or the directory has another format.
     """
     check_folder(folder)
+    warn_of_fallback(folder)
     # Prefer the saved parameters to a snapshot if the last attempt wrote them. Stopped attempts write them too.
     if not (folder / JOB_FILE).exists() or RunDirectory.is_done(folder) or result_entry(folder, "theta_sha256"):
         return read_saved(folder), None
@@ -49,6 +57,8 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
     total = first.engine.total_steps
     best = ", with the best parameters so far" if job.returns_best else ""
     log.warning("the run in %s is not finished: this is its model after step %d of %d%s", folder, steps, total, best)
+    if text := first.engine.warnings.get("fallback"):
+        log.warning("%s", text)
     try:
         theta = theta_of(snapshots, job.returns_best)
     except OSError as error:

@@ -31,6 +31,8 @@ WorkerActivity = Literal["", "computes", "waits", "finished"]
 
 #: Begins every message about a divergence.
 DIVERGED = "the run diverged"
+#: Begins the warning about a job that has lost saved updates to a damaged snapshot.
+FELL_BACK = "the job fell back to an older snapshot"
 #: Begins the warning about a model that has learnt nothing.
 NO_BETTER_THAN_CONSTANT = "the model is no better than a constant"
 

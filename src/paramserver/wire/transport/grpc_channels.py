@@ -24,6 +24,10 @@ Options = Sequence[tuple[str, Any]]
 #: Ignore `http_proxy` in the environment, because a web proxy cannot carry this traffic.
 _NO_PROXY = (("grpc.enable_http_proxy", 0),)
 
+#: Our callers retry by themselves. gRPC's own retry can lose a call that a stopping server has refused, which then
+#: never ends (seen with grpcio 1.86).
+_NO_RETRIES = (("grpc.enable_retries", 0),)
+
 #: Every call names the version of the protocol at the start of its user agent, which the server reads before any
 #: message. Unlike other metadata, this is set once for a channel, so no call can forget it.
 _USER_AGENT = (("grpc.primary_user_agent", f"paramserver-protocol/{PROTOCOL}"),)
@@ -157,7 +161,7 @@ def _configuration(certificate: Certificate) -> grpc.ServerCertificateConfigurat
 
 def _credentials(address: str, options: Options) -> tuple[grpc.ChannelCredentials | None, Options]:
     certificate = own_certificate(address)
-    options = (*_NO_PROXY, *_USER_AGENT, *options)
+    options = (*_NO_PROXY, *_NO_RETRIES, *_USER_AGENT, *options)
     if certificate is None:
         return None, options
     credentials = grpc.ssl_channel_credentials(certificate.authority, certificate.private_key, certificate.certificate)
