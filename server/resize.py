@@ -39,7 +39,7 @@ def resize(state: Path, partitions: int, load: Loader) -> None:
         if snapshots and snapshots[0].version < directories[0].saved_version:
             # Replacing the folders would delete the intact parts of the later version.
             raise StateError(
-                f"{state} cannot be divided again, because a part of its newest snapshot is damaged or missing; "
+                f"{state} cannot be repartitioned, because part of its newest snapshot is damaged or missing; "
                 f"nothing was deleted. Restore that file, or first continue the run with {before} servers"
             )
         replace_state(state, repartition(snapshots, partitions, state.parent) if snapshots else [])

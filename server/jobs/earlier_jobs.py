@@ -116,7 +116,7 @@ class EarlierJobs:
         # A file with a damaged header is listed under its own name, and may belong to any job.
         unknown = [files[-1] for name, files in results.items() if name == files[-1].name and record.steps]
         if local is None and (files := results.get(job_id, unknown)):
-            return f"its last snapshot in {files[-1].parent} is damaged or missing; nothing was deleted. Put it back"
+            return f"its last snapshot in {files[-1].parent} is damaged or missing; nothing was deleted. Restore it"
         self._followers.check()
         parts = await asyncio.gather(*(remote.finished(job_id) for remote in self._followers.remotes))
         if local is None and not directory.retention_by_job.get(job_id, False):

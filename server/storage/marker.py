@@ -28,7 +28,7 @@ def is_state_directory(path: Path) -> bool:
 def read_marker(marker: Path) -> int:
     """Return the number of earlier starts, or a higher number if the file is damaged or missing.
 
-    Call `check_state_directory` first, or another format counts as damage.
+    Call `check_state_directory` first. Otherwise a marker in another format is treated as damaged.
 
     Raises:
         UnreadableFile: if the file cannot be read.

@@ -17,7 +17,7 @@ from paramserver.system import disk
 
 log = logging.getLogger(__name__)
 
-#: A server keeps this many skipped snapshots, of all jobs together. The oldest are deleted first.
+#: A server keeps this many skipped snapshots across all jobs. The oldest are deleted first.
 KEPT_SKIPPED = 4
 
 SKIPPED_NAME = re.compile(r"skipped-[0-9a-f]{8}")

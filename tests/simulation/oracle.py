@@ -140,7 +140,7 @@ class Oracle:
         self.corrupted = False
         #: Acknowledgements up to this version may have been sent before the corruption.
         self._corrupted_version = -1
-        #: The highest version that was promised before a corruption, and whether the job has gone back behind it.
+        #: The highest version that was promised before a corruption, and whether the job has fallen back to an earlier one.
         self._promised_before_corruption = 0
         self._has_fallen_back = False
         #: When the server last agreed to resume or extend the job.
@@ -305,13 +305,13 @@ class Oracle:
             raise self._broken(f"part {number} was saved with {wrong}")
         for best in filter(None, (parameters.best, parameters.former_best)):
             if best.theta.tobytes() not in self.parts[number].known:
-                raise self._broken(f"part {number} was saved with a best θ that never was")
+                raise self._broken(f"part {number} was saved with a best θ that never existed")
 
     def _difference(self, number: int, version: int, parameters: Parameters) -> str:
         """Describe how parameters differ from a version of a part; empty if they do not."""
         part = self.parts[number]
         if version >= len(part.thetas) or parameters.theta.tobytes() != part.thetas[version].tobytes():
-            return f"a θ that version {version} never was"
+            return f"a θ that version {version} never had"
         state = [*parameters.optimizer_state.values()]
         if self.shape.momentum and not np.array_equal(state, [part.velocities[version]]):
             return f"a velocity that version {version} never had"

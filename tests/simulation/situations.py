@@ -20,7 +20,7 @@ LIFE_SITUATIONS = (
     "a request to start a job is refused",
 )
 
-#: The same is true of these.
+#: Situations in which a store changes.
 STORE_SITUATIONS = (
     "θ changes while a snapshot is written",
     "rows change while a snapshot is written",

@@ -19,9 +19,10 @@ ORDINARY_SEEDS = 1000
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 @pytest.mark.ci
 def test_the_simulation_finds_each_mutation(mutation: Mutation) -> None:
-    seed = _first_broken(mutation)
-    # The same seed passes without the mutation.
-    World(seed, focus=mutation.focus).run()
+    # The seed passes without the mutation. This comes first, to expose the same bug however it is written.
+    World(mutation.seed, focus=mutation.focus).run()
+    if (seed := _first_broken(mutation)) != mutation.seed:
+        World(seed, focus=mutation.focus).run()
 
 
 def _first_broken(mutation: Mutation) -> int:

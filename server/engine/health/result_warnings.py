@@ -51,7 +51,7 @@ class ResultWarnings:
 
 
 def list_warnings(texts: Mapping[Topic, str], state: str, reason: str) -> list[str]:
-    """Return the warnings that viewers get of a job in this state. A failure replaces all but a fallback's."""
+    """Return the warnings that viewers see for a job in this state. A failure hides all but the fallback warning."""
     if state == "failed":
         return [f"the job has failed: {reason}", *(text for topic, text in texts.items() if topic == "fallback")]
     # A divergence already explains why a model is no better than a constant.

@@ -65,7 +65,7 @@ def note_fallback(snapshot: Snapshot, saved_version: int) -> Snapshot:
     if state is None or state.version >= saved_version or "fallback" in state.warnings:
         return snapshot
     text = (
-        f"{FELL_BACK}, because a newer one was damaged, and lost the updates that it had saved after version "
+        f"{FELL_BACK} because a newer one was damaged. It lost the updates that it had saved after version "
         f"{state.version}. The servers' logs name the damaged file"
     )
     log.warning("job %s: %s", snapshot.job_id, text)

@@ -41,12 +41,12 @@ def check_not_missing(record: Newest | None, files: Sequence[Path]) -> None:
     """
     if record is None or any(file.name[:10] >= record.file.name[:10] for file in files):
         return
-    way_on = "create an empty file of that name: the job then falls back to the snapshot before it"
+    advice = "create an empty file of that name: the job then falls back to the snapshot before it"
     if not any(tag_of(file) == tag_of(record.file) for file in files):
-        way_on = "restore a backup, or abandon the job: move the *.safetensors, *.log and newest-* files elsewhere"
+        advice = "restore a backup, or abandon the job: move the *.safetensors, *.log and newest-* files elsewhere"
     raise StateError(
         f"snapshot {record.file} is missing, and the job had saved version {record.version}; nothing was deleted. "
-        f"Put the file back. If it is lost, {way_on}"
+        f"Put the file back. If it is lost, {advice}"
     )
 
 

@@ -90,7 +90,7 @@ def _check_blocks(scenario: Scenario, event: Event, pushes: Mapping[int, Event],
         ages = 1 + np.arange(weights.size) // (RANKS if scenario.mode == "sync" else 1)
         if not _is_close(weights, (1 - scenario.momentum**ages) / (1 - scenario.momentum)):
             yield f"weights: block {number} has a repeated push, or the optimizer's state is wrong"
-        if not _is_close(block["ballast"], weights.sum()):
+        if not _is_close(block["padding"], weights.sum()):
             yield f"torn: the values of block {number} have different versions"
         if scenario.mode == "sync" and block["chain"] != expected_chain(_steps(block)[0], scenario.momentum):
             yield f"bits: block {number} differs from a plain loop"
@@ -102,7 +102,7 @@ def _check_single_version(event: Event) -> Iterator[str]:
     if any((block["ids"], block["weights"]) != (first["ids"], first["weights"]) for block in others):
         yield "mixed: the blocks have different pushes"
     table = event.get("table")
-    if table and not (_is_close(table["ids"], _ids(first)) and _is_close(table["counters"], first["ballast"][0])):
+    if table and not (_is_close(table["ids"], _ids(first)) and _is_close(table["counters"], first["padding"][0])):
         yield "mixed: the table and the blocks have different pushes"
 
 

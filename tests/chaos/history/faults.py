@@ -22,7 +22,7 @@ EFFECT_S = 10.0
 
 
 def inject(name: str, cluster: Cluster, node: Node, repair: ExitStack) -> bool:
-    """Begin a fault, and return whether it has really struck. For example, its process may be down already."""
+    """Begin a fault, and return whether it took effect. It has none if its process is already down."""
     if node.process is None:
         return False
     match name:

@@ -6,9 +6,9 @@
     weights  the same cells. A push adds 1, which momentum then multiplies. So ids / weights is the id
     chain    one value, whose gradient depends on its pulled value. It tests the bits of sync
     origin   a random number in `init`, which differs between processes. No push changes it
-    ballast  every push adds 1 to each value
+    padding  every push adds 1 to each value
 
-The table has a row for each cell, to which a push adds its id, and counters, which every push treats like ballast.
+The table has a row for each cell, to which a push adds its id, and counters, which every push treats like padding.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from tests.chaos.history.events import History
 from tests.chaos.history.scenario import JOBS, MAX_STEPS, RANKS, STALENESS, Gate, Scenario
 
 CELLS = RANKS * MAX_STEPS
-CHAIN, ORIGIN, BALLAST = range(2 * CELLS, 2 * CELLS + 3)
+CHAIN, ORIGIN, PADDING = range(2 * CELLS, 2 * CELLS + 3)
 #: The keys of the table: first the cells, then enough counters for every server to have some.
 KEYS = np.arange(CELLS + 16)
 STEP_S = 0.06
@@ -49,7 +49,7 @@ def describe(theta: dict[str, Any], rows: Any) -> dict[str, Any]:
             "weights": block[CELLS:CHAIN].reshape(RANKS, -1).tolist(),
             "chain": block[CHAIN],
             "origin": block[ORIGIN],
-            "ballast": [block[BALLAST:].min(), block[BALLAST:].max()],
+            "padding": [block[PADDING:].min(), block[PADDING:].max()],
         }
         for name, block in theta.items()
         if name.startswith("block")
@@ -123,7 +123,7 @@ class Program(logging.Handler):
 
     def connect(self, rank: int, name: str, steps: int) -> ps.Connection:
         scenario = self.scenario
-        block = np.zeros(BALLAST + scenario.ballast)
+        block = np.zeros(PADDING + scenario.padding)
         block[ORIGIN] = random_id()
         self.record("init", job=name, origin=block[ORIGIN])
         return ps.connect(
@@ -156,7 +156,7 @@ class Program(logging.Handler):
             values[cell] = -push_id
             values[CELLS + cell] = -1
             values[CHAIN] = chain_gradient(block[CHAIN], rank, step)
-            values[BALLAST:] = -1
+            values[PADDING:] = -1
         if self.scenario.has_table:
             keys = np.append(KEYS[CELLS:], cell)
             gradient["table"] = keys, np.where(keys == cell, -push_id, -1.0)[:, None]

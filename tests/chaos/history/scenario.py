@@ -20,7 +20,7 @@ NETWORK_FAULTS = "cut", "power off"
 PROCESS_FAULTS = "kill", "kill during a save", "kill all servers", "terminate", "pause"
 FAULTS = *PROCESS_FAULTS, *NETWORK_FAULTS, *RESOURCE_FAULTS, *FILE_FAULTS
 
-#: Long enough for the other processes to give up a connection.
+#: Long enough for the other processes to give up on a connection.
 LONG_S = 25.0
 
 
@@ -59,7 +59,7 @@ class Scenario(NamedTuple):
     has_table: bool
     repeat: bool
     #: The number of further values on each server. Above 16 MiB, a server copies its snapshots in a thread.
-    ballast: int
+    padding: int
     incidents: list[Incident]
 
 
@@ -81,7 +81,7 @@ def draw(seed: int, has_namespaces: bool) -> Scenario:
         momentum=rng.choice([0.0, 0.9]),
         has_table=durability != "log" and rng.random() < 0.6,
         repeat=rng.random() < 0.7,
-        ballast=2_200_000 if is_large else 1000,
+        padding=2_200_000 if is_large else 1000,
         incidents=[],
     )
     points = ["connect", "step", "step", "step", "last read", "end"]
@@ -93,7 +93,7 @@ def draw(seed: int, has_namespaces: bool) -> Scenario:
             gate = Gate("connect", rank=0, job=rng.randrange(2))
             incidents[0] = Incident(gate, [("pause", follower), ("kill", "rank0")], duration_s=2.0)
         if rng.random() < 0.25:
-            # The coordinator gives up the follower while it reads the result for a rank.
+            # The coordinator gives up on the follower while it reads the result for a rank.
             kind = "pause" if placement == "local" else rng.choice(["pause", "cut"])
             incidents[4] = Incident(Gate("last read", rng.randrange(RANKS), job=2), [(kind, follower)], LONG_S)
     return scenario._replace(incidents=incidents)

@@ -13,7 +13,7 @@ from tests.chaos.history.events import Event
 from tests.chaos.history.scenario import MAX_STEPS, RANKS, Scenario
 
 STEPS = 6
-SYNC = Scenario("sync", 2, "local", "snapshot", 0.9, has_table=True, repeat=True, ballast=1, incidents=[])
+SYNC = Scenario("sync", 2, "local", "snapshot", 0.9, has_table=True, repeat=True, padding=1, incidents=[])
 FELL_BACK = ["the job fell back to an older snapshot"]
 
 
@@ -28,7 +28,7 @@ def theta(steps: int) -> dict[str, Any]:
 
     def block() -> dict[str, Any]:
         cells = {"ids": (ids * weights).tolist(), "weights": weights.tolist()}
-        return {**cells, "chain": expected_chain(steps, SYNC.momentum), "origin": 7, "ballast": [weights.sum()] * 2}
+        return {**cells, "chain": expected_chain(steps, SYNC.momentum), "origin": 7, "padding": [weights.sum()] * 2}
 
     return {"blocks": [block(), block()], "table": {"ids": ids.tolist(), "counters": [weights.sum()] * 2}}
 
@@ -74,7 +74,7 @@ def test_a_correct_history_passes() -> None:
         ("foreign", lambda read: read["blocks"][1]["ids"].reverse()),
         ("gap", lambda read: read["blocks"][1]["ids"][0].__setitem__(2, 0)),
         ("weights", lambda read: read["blocks"][1]["weights"][0].__setitem__(STEPS - 1, 2)),
-        ("torn", lambda read: read["blocks"][1]["ballast"].__setitem__(0, 1)),
+        ("torn", lambda read: read["blocks"][1]["padding"].__setitem__(0, 1)),
         ("bits", lambda read: read["blocks"][1].update(chain=np.nextafter(read["blocks"][1]["chain"], 0))),
         ("mixed", lambda read: read["blocks"].__setitem__(1, theta(STEPS - 1)["blocks"][1])),
         ("mixed", lambda read: read.update(table=theta(STEPS - 1)["table"])),

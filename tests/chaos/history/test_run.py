@@ -12,7 +12,7 @@ from tests.chaos.history.reach import reach
 from tests.chaos.history.run import run
 from tests.chaos.history.scenario import Gate, Incident, Scenario
 
-SYNC = Scenario("sync", 2, "local", "snapshot", 0.0, has_table=True, repeat=True, ballast=1000, incidents=[])
+SYNC = Scenario("sync", 2, "local", "snapshot", 0.0, has_table=True, repeat=True, padding=1000, incidents=[])
 
 
 def test_a_rank_dies_while_a_follower_lacks_the_first_theta(tmp_path: Path) -> None:
