@@ -140,7 +140,7 @@ class Oracle:
         self.corrupted = False
         #: Acknowledgements up to this version may have been sent before the corruption.
         self._corrupted_version = -1
-        #: The highest version that was promised before a corruption, and whether the job has fallen back to an earlier one.
+        #: The highest version that was promised before a corruption, and whether the job has fallen back since.
         self._promised_before_corruption = 0
         self._has_fallen_back = False
         #: When the server last agreed to resume or extend the job.
