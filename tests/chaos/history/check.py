@@ -168,7 +168,7 @@ def _check_processes(scenario: Scenario, events: ByKind) -> Iterator[str]:
     for error in events["error"]:
         is_requested = error["type"] == "RolledBack" and not scenario.repeat
         # A job that has failed for lack of a resource stays failed after the repair, until a rank resumes it.
-        began = 0.0 if "failed: there is no room" in error["text"] else error["began"]
+        began = 0.0 if "there is no room" in error["text"] else error["began"]
         if not is_requested and not is_during([*RESOURCE_FAULTS, *FILE_FAULTS], began, error["time"]):
             yield f"error: {error['process']} got {error['type']}: {error['text']}"
     for ended in events["exit"]:
