@@ -68,7 +68,7 @@ def test_a_job_whose_follower_has_lost_its_state_is_refused_until_that_is_back(
 def test_a_coordinator_without_its_state_starts_nothing_over_the_followers_part(cluster: Cluster, lost: str) -> None:
     servers = Servers(cluster, 2, keep=True)
     count(servers.addresses, "job")
-    for file in cluster.folder.glob(f"state-0/{lost}"):
+    for file in (*cluster.folder.glob(f"state-0/{lost}"), *cluster.folder.glob("state-0/newest-*")):
         if file.name != "server.json":
             file.unlink()
     servers.kill(0)
@@ -76,7 +76,7 @@ def test_a_coordinator_without_its_state_starts_nothing_over_the_followers_part(
     with pytest.raises(ps.RequestError, match=r"keeps version 5 .* files out of each state directory"):
         count(servers.addresses, "job", steps=7)
     assert snapshots(cluster) == before
-    for file in before:
+    for file in (*before, *cluster.folder.glob("state-1/newest-*")):
         file.unlink()
     servers.kill(1)
     assert count(servers.addresses, "job", steps=2) == ([0, 1], 2)

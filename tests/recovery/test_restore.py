@@ -188,6 +188,9 @@ def test_a_restore_that_fails_leaves_nothing(cluster: Cluster) -> None:
         restore(backup, new, 3)
     for file in snapshot_files(backup / "server-1"):
         file.unlink()
+    with pytest.raises(ps.StateError, match="is missing"):
+        restore(backup, new, 3)
+    next(backup.glob("server-1/newest-*")).unlink()
     with pytest.raises(ps.StateError, match="no version in common"):
         restore(backup, new, 3)
     assert sorted(os.listdir(cluster.folder)) == before

@@ -185,7 +185,7 @@ class Worker:
         self._out.put(pb.TrainRequest(payload=payload, **kind))
 
     def on_welcome(self, welcome, _payload):
-        assert welcome.protocol == 17
+        assert welcome.protocol == 18
         self._chunk_bytes = welcome.chunk_bytes
         print("joined", flush=True)
 
