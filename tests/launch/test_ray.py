@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -64,6 +65,8 @@ def nodes(code: Path) -> Iterator[dict[str, Callable[[], None]]]:
     """Start a head node and two larger nodes. Yield functions that kill the latter, by their addresses."""
     small = {"object_store_memory": 80_000_000, "include_dashboard": False}
     # Paths of sockets must be short.
+    # Ray installs its own handler, which would change how later tests end.
+    sigterm_handler = signal.getsignal(signal.SIGTERM)
     with tempfile.TemporaryDirectory(prefix="ray-") as folder, pytest.MonkeyPatch.context() as patch:
         # Otherwise, Ray writes the cluster's address to /tmp/ray, which may not exist and which other programs read.
         patch.setenv("RAY_TMPDIR", folder)
@@ -84,6 +87,7 @@ def nodes(code: Path) -> Iterator[dict[str, Callable[[], None]]]:
         finally:
             ray.shutdown()
             cluster.shutdown()
+            signal.signal(signal.SIGTERM, sigterm_handler)
 
 
 @pytest.mark.long
