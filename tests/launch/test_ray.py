@@ -64,9 +64,9 @@ def code(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def nodes(code: Path) -> Iterator[dict[str, Callable[[], None]]]:
     """Start a head node and two larger nodes. Yield functions that kill the latter, by their addresses."""
     small = {"object_store_memory": 80_000_000, "include_dashboard": False}
-    # Paths of sockets must be short.
     # Ray installs its own handler, which would change how later tests end.
     sigterm_handler = signal.getsignal(signal.SIGTERM)
+    # Paths of sockets must be short.
     with tempfile.TemporaryDirectory(prefix="ray-") as folder, pytest.MonkeyPatch.context() as patch:
         # Otherwise, Ray writes the cluster's address to /tmp/ray, which may not exist and which other programs read.
         patch.setenv("RAY_TMPDIR", folder)
