@@ -41,9 +41,10 @@ def test_acknowledged_gradients_are_not_lost_with_the_first_snapshot(tmp_path: P
     folder = killed_early(tmp_path)
     newest = max(folder.glob("*.safetensors"))
     flip(newest)
-    refuses(folder, f"snapshot {newest} is damaged", "acknowledged gradients up to version")
+    [record] = folder.glob("newest-*")
+    refuses(folder, f"snapshot {newest} is damaged", "acknowledged gradients up to version", str(record))
     # Following the advice in the message starts the job from the beginning.
-    for file in (newest, *logs(folder)):
+    for file in (newest, *logs(folder), record):
         file.unlink()
     assert recovered(folder).engine is None
 
@@ -51,6 +52,8 @@ def test_acknowledged_gradients_are_not_lost_with_the_first_snapshot(tmp_path: P
 def test_a_log_without_the_snapshot_that_it_needs_is_noticed(tmp_path: Path) -> None:
     folder = killed_early(tmp_path)
     max(folder.glob("*.safetensors")).unlink()
+    refuses(folder, "is missing")
+    next(folder.glob("newest-*")).unlink()
     refuses(folder, "acknowledged gradients up to version")
 
 
