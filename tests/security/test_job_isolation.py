@@ -321,7 +321,7 @@ def test_an_operator_can_give_up_an_unreadable_job_and_keep_keys_queue_and_resul
     for file in (snapshots := [*cluster.folder.glob("state/*.safetensors")]):
         file.write_bytes(b"")
     assert "move the directory's *.safetensors" in cluster.run("server", "--state=state", "--listen=127.0.0.1:0")[1]
-    for file in snapshots:
+    for file in (*snapshots, *cluster.folder.glob("state/newest-*")):
         file.unlink()
     alice = connect(cluster, cluster.server(admin.address, "--state", "state"), key)
     until(lambda: alice.status().job_id == "waiting", "the third job")

@@ -573,6 +573,10 @@ def test_a_follower_that_started_without_its_snapshots_finds_them_when_they_are_
         await user.checkpoint()
         while any(name.endswith(".safetensors") for _, name in follower.files()):
             world.faults.inject(Fault("update", 0, 0.0, "remove snapshot", 7, 1.0))
+        # With its record of the newest snapshot, the follower would refuse to start.
+        for place, inode in [*follower.files().items()]:
+            if place[1].startswith("newest-"):
+                follower.disk.change_by_hand("unlink", place, inode)
         await until(lambda: "no readable state" in world.coordinator.wait_reason)
         assert await user.watch() == "done"
 

@@ -239,6 +239,9 @@ def test_a_private_run_without_its_snapshots_does_not_draw_new_noise(tmp_path: P
     assert ps.train("logistic_regression", (X, Y), steps=10, **given).privacy.epsilon > first.privacy.epsilon
     for file in tmp_path.glob("state/*.safetensors"):
         file.unlink()
+    with pytest.raises(ps.RequestError, match="is missing"):
+        ps.train("logistic_regression", (X, Y), steps=15, **given)
+    next(tmp_path.glob("state/newest-*")).unlink()
     with pytest.raises(ps.RequestError, match=r"the private run .* cannot continue"):
         ps.train("logistic_regression", (X, Y), steps=15, **given)
 
