@@ -169,7 +169,8 @@ class TrainingService:
                 # Skip encryption on a local connection, where it would only slow down small steps.
                 connection = Connection(connection.socket)
         moved = pb.Moved(done=connection is not None, plain=is_local, pings=True)
-        session.send(encode(pb.TrainResponse(moved=moved)))
+        # Bypass the write-ahead log: the worker waits for this on the stream, and a deferred answer takes the channel.
+        session.deliver([encode(pb.TrainResponse(moved=moved))])
         if connection is None:
             return None
         leave_reason: asyncio.Future[str] = asyncio.get_running_loop().create_future()

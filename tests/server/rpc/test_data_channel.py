@@ -6,17 +6,23 @@ import contextlib
 import os
 import socket
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import grpc
+import numpy as np
 import pytest
 
+import paramserver as ps
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport import shared_memory as sharing
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.tcp import TOKEN_ID_BYTES, connection_id, open_connection
 from tests.support.processes.cluster import Cluster, Control, until
 from tests.support.processes.raw_worker import RawWorker
+from tests.support.processes.servers import start
+from tests.support.storage.file_size_limit import resource_limit
 
 pytestmark = pytest.mark.skipif(not sharing.AVAILABLE, reason="this system has no memory to share")
 
@@ -31,9 +37,9 @@ def control(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Control]:
 class DataChannelWorker(RawWorker):
     """Moves to the data channel right after the welcome."""
 
-    def __init__(self, control: Control) -> None:
+    def __init__(self, control: Control, program: str = "") -> None:
         super().__init__(control, "raw", pb.Join())
-        self.send(join=pb.Join(protocol=PROTOCOL, worker="raw"))
+        self.send(join=pb.Join(protocol=PROTOCOL, worker="raw", program=program))
         self.welcome = self.expect("welcome").welcome
         connected = socket.create_connection(("127.0.0.1", self.welcome.port), timeout=10)
         connected.sendall(self.welcome.token[:TOKEN_ID_BYTES])
@@ -133,6 +139,24 @@ def test_a_message_on_the_stream_after_the_move_to_the_data_channel_ends_the_str
     code, details = worker.status_code()
     assert code is grpc.StatusCode.FAILED_PRECONDITION
     assert "moved to another channel" in details
+
+
+def test_the_move_to_the_data_channel_does_not_wait_for_the_write_ahead_log(cluster: Cluster) -> None:
+    """If the log held `Moved` back, it would later arrive on the channel, which the worker does not read yet."""
+    control = start(cluster)
+    theta = {"w": np.zeros(3)}
+    settings: dict[str, Any] = {"workers": 1, "steps": 2, "learning_rate": 1, "mode": "async", "durability": "log"}
+    with ps.connect(control.address, "j", rank=None, init=theta, **settings) as server, ThreadPoolExecutor() as threads:
+        steps = server.steps()
+        next(steps)
+        resource_limit(control.process.pid, 0)
+        pushing = threads.submit(server.push, theta)
+        try:
+            status = control.when(lambda s: "training waits" in s.durability)
+            DataChannelWorker(control, program=status.job_id).close()
+        finally:
+            resource_limit(control.process.pid, -1)
+        pushing.result()
 
 
 def test_a_server_that_cannot_access_the_memory_of_a_worker_uses_no_shared_memory(control: Control) -> None:
