@@ -201,8 +201,7 @@ class Faults:
     def _remove_snapshot(self, fault: Fault, host: Host) -> None:
         """Start a server without one of its snapshots, as after an incomplete copy, and put it back later."""
         self._kill(fault.kind, [host], 0.1)
-        file = self._choose_file(host, ".safetensors")
-        if file and (host.number or _is_recorded(host, file[0][1])):
+        if file := self._choose_file(host, ".safetensors"):
             host.disk.change_by_hand("unlink", *file)
             self._hide(fault, host, file[0], partial(host.disk.change_by_hand, "create", *file))
 
@@ -348,12 +347,6 @@ class Faults:
                 connection.reset()
         for worker in world.workers.alive:
             worker.slowdown, worker.fails = 1.0, False
-
-
-def _is_recorded(host: Host, name: str) -> bool:
-    """Return whether a server would miss this snapshot or has a later one. Otherwise, see docs/guarantees.md."""
-    serials = [each.split("-")[2] for _, each in host.files() if each.startswith("newest-")]
-    return name[:10] <= max(serials, default="")
 
 
 def _describe(host: Host, inode: int) -> Any:

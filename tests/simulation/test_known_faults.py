@@ -8,7 +8,7 @@ import gc
 import itertools
 import json
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import replace
 from random import Random
 from typing import Any
@@ -20,6 +20,7 @@ from paramserver.server.storage.wal_reader import acknowledged, segments
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.worker.exchange.server import Server
+from tests.simulation.disk import Place
 from tests.simulation.focuses import Focus
 from tests.simulation.host import STATE, Host
 from tests.simulation.network import WORK_TAG, Context
@@ -581,6 +582,35 @@ def test_a_follower_that_started_without_its_snapshots_finds_them_when_they_are_
         assert await user.watch() == "done"
 
     new_world(2).run(script)
+
+
+@pytest.mark.parametrize("servers", [1, 2])
+def test_a_snapshot_that_was_never_recorded_is_ignored_if_it_comes_back_late(servers: int) -> None:
+    async def script(world: World) -> None:
+        user, host = world.users[0], world.hosts[0]
+        await user.submit()
+        await until(lambda: world.faults.progress["update"] == 1)
+        await user.checkpoint()
+        await until(lambda: world.faults.progress["update"] == 2)
+        before = host.files()
+        world.client.start(user.checkpoint())
+        await until(lambda: new_snapshots(host, before))
+        [(place, inode)] = new_snapshots(host, before)
+        restart(host)
+        assert not any(name.endswith(place[1].removesuffix(".safetensors")) for _, name in host.files())
+        host.disk.change_by_hand("unlink", place, inode)
+        await until(lambda: world.faults.progress["update"] == 3)
+        restart(host)
+        host.disk.change_by_hand("create", place, inode)
+        assert await user.watch() == "done"
+        # Both restarts began at version 1, so version 2 was made three times.
+        assert world.faults.progress["update"] == STEPS + 2
+
+    def new_snapshots(host: Host, before: Container[Place]) -> list[tuple[Place, int]]:
+        files = host.files().items()
+        return [(place, inode) for place, inode in files if place not in before and place[1].endswith(".safetensors")]
+
+    new_world(servers, disk_s=0.005, compute_s=1.0).run(script)
 
 
 def test_rows_that_a_follower_sends_after_the_end_of_the_job_are_not_taken_for_a_wrong_theta(

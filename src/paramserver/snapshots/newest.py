@@ -2,6 +2,10 @@
 
 The record is the name of an empty file, `newest-<version>-<name of the snapshot without its suffix>`. It has no content
 that could be damaged, and one rename changes it. It is written after the snapshot, so it can only be behind.
+
+So a server cannot notice the loss of a snapshot that it had not recorded yet, and continues from the one before. If the
+file came back, it would not match the new log or the other servers' parts. Before the job continues, the server
+therefore adds `-<first>-<last>` to the name: the serials that such a file may have. Snapshots with these are ignored.
 """
 
 from __future__ import annotations
@@ -11,12 +15,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from paramserver.snapshots.files import tag_of
+from paramserver.snapshots.files import serial_of, tag_of
 from paramserver.system import disk
 from paramserver.system.new_files import PRIVATE_MODE, create
 from paramserver.wire.errors import StateError
 
-RECORD_NAME = re.compile(r"newest-(\d{1,20})-(\d{10}-[0-9a-f]{8}-[0-9a-f]{64})")
+RECORD_NAME = re.compile(r"newest-(\d{1,20})-(\d{10}-[0-9a-f]{8}-[0-9a-f]{64})(?:-(\d{1,10})-(\d{1,10}))?")
+
+#: A restart skips this many serials, which missing snapshots may have. A follower uses one for each attempt to save.
+UNRECORDED_SERIALS = 100
 
 
 class Newest(NamedTuple):
@@ -26,6 +33,13 @@ class Newest(NamedTuple):
     file: Path
     #: The newest version of θ that all servers have saved. After a fallback, `file` has an earlier one.
     version: int
+    #: The first and the last serial of the snapshots without which the job has continued.
+    abandoned: tuple[int, int] = (0, 0)
+
+    def has_abandoned(self, file: Path) -> bool:
+        """Return whether the job has continued without this snapshot."""
+        first, last = self.abandoned
+        return first <= serial_of(file) <= last
 
 
 def read_newest(folder: Path) -> Newest | None:
@@ -33,13 +47,22 @@ def read_newest(folder: Path) -> Newest | None:
     return max(_records(folder).values(), default=None)
 
 
-def check_not_missing(record: Newest | None, files: Sequence[Path]) -> None:
-    """Check that the recorded snapshot or a later one is among the snapshots of its folder, which are sorted.
+def usable_files(record: Newest | None, files: list[Path]) -> list[Path]:
+    """Return the snapshots of the record's folder, without those that are abandoned.
 
     Raises:
-        StateError: if it is not.
+        StateError: if they include neither the recorded snapshot nor a later one.
     """
-    if record is None or any(file.name[:10] >= record.file.name[:10] for file in files):
+    if record is None:
+        return files
+    files = [file for file in files if not record.has_abandoned(file)]
+    check_not_missing(record, files)
+    return files
+
+
+def check_not_missing(record: Newest, files: Sequence[Path]) -> None:
+    """Raise `StateError` unless the recorded snapshot or a later one is among the files."""
+    if any(serial_of(file) >= serial_of(record.file) for file in files):
         return
     advice = "create an empty file of that name: the job then falls back to the snapshot before it"
     if not any(tag_of(file) == tag_of(record.file) for file in files):
@@ -52,7 +75,9 @@ def check_not_missing(record: Newest | None, files: Sequence[Path]) -> None:
 
 def write_newest(newest: Newest) -> None:
     """Replace the record in the snapshot's folder, which the caller must sync. Raises `OSError`."""
-    record = newest.file.with_name(f"newest-{newest.version}-{newest.file.stem}")
+    first, last = newest.abandoned
+    suffix = f"-{first}-{last}" if last else ""
+    record = newest.file.with_name(f"newest-{newest.version}-{newest.file.stem}{suffix}")
     # Copying one directory over another can leave several.
     old = [*_records(record.parent)]
     for extra in old[1:]:
@@ -70,5 +95,9 @@ def remove_newest(folder: Path) -> None:
 
 
 def _records(folder: Path) -> dict[Path, Newest]:
-    matches = ((file, RECORD_NAME.fullmatch(file.name)) for file in sorted(folder.iterdir()))
-    return {file: Newest(folder / f"{match[2]}.safetensors", int(match[1])) for file, match in matches if match}
+    records = {}
+    for file in sorted(folder.iterdir()):
+        if match := RECORD_NAME.fullmatch(file.name):
+            version, stem, first, last = match.groups(default="0")
+            records[file] = Newest(folder / f"{stem}.safetensors", int(version), (int(first), int(last)))
+    return records

@@ -84,6 +84,28 @@ def test_a_follower_misses_only_a_snapshot_that_all_servers_have_saved(tmp_path:
     refused_untouched(tmp_path, f"{confirmed} is missing")
 
 
+def save_without_record(path: Path, version: int) -> Path:
+    """Save a snapshot like a server that is killed before it records it."""
+    with opened(path) as directory:
+        return directory.save(snapshot(version), common=version - 1).file
+
+
+@pytest.mark.parametrize("later_versions", [[], [5]])
+def test_a_snapshot_without_which_the_job_has_continued_is_ignored(tmp_path: Path, later_versions: list[int]) -> None:
+    save(tmp_path, 3)
+    unrecorded = save_without_record(tmp_path, 7)
+    with missing(unrecorded):
+        save(tmp_path, *later_versions)
+    with opened(tmp_path) as directory:
+        assert [each.version for each in directory.restorable_ranges()] == [*later_versions, 3]
+
+
+def test_a_snapshot_that_is_not_recorded_counts_if_it_is_there(tmp_path: Path) -> None:
+    save(tmp_path, 3)
+    save_without_record(tmp_path, 7)
+    assert recovered(tmp_path) == recovered(tmp_path) == (7, [])
+
+
 def test_a_job_without_any_snapshot_is_abandoned_only_with_its_record(tmp_path: Path) -> None:
     for file in save(tmp_path, 3, 7):
         file.unlink()
