@@ -169,7 +169,7 @@ class TrainingService:
                 # Skip encryption on a local connection, where it would only slow down small steps.
                 connection = Connection(connection.socket)
         moved = pb.Moved(done=connection is not None, plain=is_local, pings=True)
-        # Bypass the write-ahead log: the worker waits for this on the stream, and a deferred answer takes the channel.
+        # Bypass the write-ahead log. The worker waits on the stream, but a deferred answer would use the data channel.
         session.deliver([encode(pb.TrainResponse(moved=moved))])
         if connection is None:
             return None

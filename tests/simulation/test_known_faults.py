@@ -146,7 +146,10 @@ def test_a_disk_that_fails_for_good_at_any_write_of_a_change_of_job_loses_nothin
 
 
 def fail_after_renames(host: Host, renames: int) -> None:
-    """Let every operation fail after this many renames. A job's start renames the list of jobs, then its snapshot."""
+    """Let every operation fail after this many renames.
+
+    A job's start renames the list of jobs, then the record `newest-*`, then its snapshot.
+    """
     operations: list[str] = []
 
     def error_of(operation: str) -> int:
@@ -161,7 +164,7 @@ def test_no_job_takes_the_place_of_a_refused_one_that_the_coordinator_may_restar
         (user, other), first = world.users, world.hosts[0]
         await stop_after(world, user, 2)
         await other.live()
-        fail_after_renames(first, 2)
+        fail_after_renames(first, 3)
         user.oracle.continuing()
         with pytest.raises(grpc.RpcError, match=r"snapshot in .*Input/output error"):
             await user.call("Resume", pb.ResumeRequest(job=pb.SubmitRequest(job_id=user.job_id)))
@@ -597,7 +600,7 @@ def test_a_snapshot_that_was_never_recorded_is_ignored_if_it_comes_back_late(ser
         await until(lambda: new_snapshots(host, before))
         [(place, inode)] = new_snapshots(host, before)
         restart(host)
-        assert not any(name.endswith(place[1].removesuffix(".safetensors")) for _, name in host.files())
+        assert not any(name.startswith("newest-2-") for _, name in host.files())
         host.disk.change_by_hand("unlink", place, inode)
         await until(lambda: world.faults.progress["update"] == 3)
         restart(host)

@@ -3,9 +3,11 @@
 The record is the name of an empty file, `newest-<version>-<name of the snapshot without its suffix>`. It has no content
 that could be damaged, and one rename changes it. It is written after the snapshot, so it can only be behind.
 
-So a server cannot notice the loss of a snapshot that it had not recorded yet, and continues from the one before. If the
-file came back, it would not match the new log or the other servers' parts. Before the job continues, the server
-therefore adds `-<first>-<last>` to the name: the serials that such a file may have. Snapshots with these are ignored.
+So a server may restart without a snapshot that it wrote but never recorded. If that file came back later, it would not
+match the new log or the other servers' parts. Two optional parts of the name prevent this:
+
+    -saving-<serial>             added before a snapshot gets its name, so that a restart knows of its serial
+    -abandoned-<first>-<last>    added if the job continues while these serials are missing. They are then ignored
 """
 
 from __future__ import annotations
@@ -20,10 +22,9 @@ from paramserver.system import disk
 from paramserver.system.new_files import PRIVATE_MODE, create
 from paramserver.wire.errors import StateError
 
-RECORD_NAME = re.compile(r"newest-(\d{1,20})-(\d{10}-[0-9a-f]{8}-[0-9a-f]{64})(?:-(\d{1,10})-(\d{1,10}))?")
-
-#: A restart skips this many serials, which missing snapshots may have. A follower uses one for each attempt to save.
-UNRECORDED_SERIALS = 100
+RECORD_NAME = re.compile(
+    r"newest-(\d{1,20})-(\d{10}-[0-9a-f]{8}-[0-9a-f]{64})(?:-saving-(\d{1,10}))?(?:-abandoned-(\d{1,10})-(\d{1,10}))?"
+)
 
 
 class Newest(NamedTuple):
@@ -33,11 +34,13 @@ class Newest(NamedTuple):
     file: Path
     #: The newest version of θ that all servers have saved. After a fallback, `file` has an earlier one.
     version: int
-    #: The first and the last serial of the snapshots without which the job has continued.
+    #: The serial of a later snapshot that may have been written; 0 if there is none.
+    saving: int = 0
+    #: The first and the last serial of the snapshots that were missing when the job continued.
     abandoned: tuple[int, int] = (0, 0)
 
     def has_abandoned(self, file: Path) -> bool:
-        """Return whether the job has continued without this snapshot."""
+        """Return whether this snapshot was missing when the job continued."""
         first, last = self.abandoned
         return first <= serial_of(file) <= last
 
@@ -76,8 +79,9 @@ def check_not_missing(record: Newest, files: Sequence[Path]) -> None:
 def write_newest(newest: Newest) -> None:
     """Replace the record in the snapshot's folder, which the caller must sync. Raises `OSError`."""
     first, last = newest.abandoned
-    suffix = f"-{first}-{last}" if last else ""
-    record = newest.file.with_name(f"newest-{newest.version}-{newest.file.stem}{suffix}")
+    saving = f"-saving-{newest.saving}" if newest.saving else ""
+    abandoned = f"-abandoned-{first}-{last}" if last else ""
+    record = newest.file.with_name(f"newest-{newest.version}-{newest.file.stem}{saving}{abandoned}")
     # Copying one directory over another can leave several.
     old = [*_records(record.parent)]
     for extra in old[1:]:
@@ -98,6 +102,6 @@ def _records(folder: Path) -> dict[Path, Newest]:
     records = {}
     for file in sorted(folder.iterdir()):
         if match := RECORD_NAME.fullmatch(file.name):
-            version, stem, first, last = match.groups(default="0")
-            records[file] = Newest(folder / f"{stem}.safetensors", int(version), (int(first), int(last)))
+            version, stem, saving, first, last = match.groups(default="0")
+            records[file] = Newest(folder / f"{stem}.safetensors", int(version), int(saving), (int(first), int(last)))
     return records

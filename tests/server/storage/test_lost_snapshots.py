@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -91,7 +92,9 @@ def save_without_record(path: Path, version: int) -> Path:
 
 
 @pytest.mark.parametrize("later_versions", [[], [5]])
-def test_a_snapshot_without_which_the_job_has_continued_is_ignored(tmp_path: Path, later_versions: list[int]) -> None:
+def test_a_snapshot_that_was_missing_when_the_job_continued_is_ignored(
+    tmp_path: Path, later_versions: list[int]
+) -> None:
     save(tmp_path, 3)
     unrecorded = save_without_record(tmp_path, 7)
     with missing(unrecorded):
@@ -104,6 +107,20 @@ def test_a_snapshot_that_is_not_recorded_counts_if_it_is_there(tmp_path: Path) -
     save(tmp_path, 3)
     save_without_record(tmp_path, 7)
     assert recovered(tmp_path) == recovered(tmp_path) == (7, [])
+
+
+@pytest.mark.parametrize(("pattern", "saves"), [("*.safetensors", []), ("*", [3])])
+def test_starting_an_older_copy_does_not_keep_the_current_files_from_coming_back(
+    tmp_path: Path, pattern: str, saves: list[int]
+) -> None:
+    current, older = tmp_path / "current", tmp_path / "older"
+    save(current, 3)
+    shutil.copytree(current, older)
+    save(current, 5, 7)
+    save(older, *saves)
+    for file in current.glob(pattern):
+        shutil.copy(file, older)
+    assert recovered(older) == (7, [])
 
 
 def test_a_job_without_any_snapshot_is_abandoned_only_with_its_record(tmp_path: Path) -> None:
