@@ -249,6 +249,11 @@ class WriteAheadLog:
         if self._errors[0]:
             raise StateError(self._errors[0])
 
+    async def until_begun(self) -> None:
+        """Wait until the first segment, if one was begun, is on disk; raise `StateError` if it cannot be written."""
+        if self._segment_id and not self._writer.has_first_segment:
+            await self.until_written()
+
     def snapshot_begun(self) -> None:
         """Begin a new segment, since a snapshot of the current version is being written."""
         if self._needs_log:

@@ -253,7 +253,9 @@ class Faults:
         # The coordinator writes last, so its snapshots are those that were complete.
         complete = first.snapshots()
         is_second = any((each.number, inode) in self._damaged for each in world.hosts for inode in each.snapshots())
-        has_spare = len(complete) > 1 and len(own) > 1 and not is_second and not host.is_archived(own[-1])
+        # An earlier damaged snapshot may have been moved aside, and its replacement not be written yet.
+        has_common = _versions(host, own[:-1]) & _versions(first, complete) if not is_second else set()
+        has_spare = len(complete) > 1 and bool(has_common) and not host.is_archived(own[-1])
         if not has_spare and self._rng.random() > 0.01:
             return
         self.exceeds_guarantees |= not has_spare
@@ -347,6 +349,11 @@ class Faults:
                 connection.reset()
         for worker in world.workers.alive:
             worker.slowdown, worker.fails = 1.0, False
+
+
+def _versions(host: Host, inodes: list[int]) -> set[int]:
+    """Return the versions of θ in these snapshots."""
+    return {state["version"] for inode in inodes if (state := _describe(host, inode)["engine"])}
 
 
 def _describe(host: Host, inode: int) -> Any:

@@ -338,8 +338,10 @@ def test_the_best_theta_survives_if_only_a_follower_has_saved_a_better_one() -> 
 
         await user.submit()
         await until(best_version)
+        world.workers.alive[0].process.stop()
         await user.checkpoint()
         saved_best = best_version()
+        world.workers.alive[0].process.resume()
         first.disk_fault = lambda operation: errno.EIO * (operation == "rename")
         # A snapshot has the last two best versions.
         await until(lambda: best_version() > saved_best)
@@ -614,6 +616,20 @@ def test_a_snapshot_that_was_never_recorded_is_ignored_if_it_comes_back_late(ser
         return [(place, inode) for place, inode in files if place not in before and place[1].endswith(".safetensors")]
 
     new_world(servers, disk_s=0.005, compute_s=1.0).run(script)
+
+
+@pytest.mark.parametrize("computations", range(4))
+def test_the_log_has_begun_before_the_first_snapshot_with_theta_is_saved(computations: int) -> None:
+    """Only the name of that segment keeps a restart from replaying what an earlier process has logged."""
+
+    async def script(world: World) -> None:
+        user, host = world.users[0], world.hosts[0]
+        await user.submit()
+        host.stall = computations, lambda: 2.0
+        await until(host.snapshots)
+        assert any(name.endswith(".log") for _, name in host.files())
+
+    new_world(1, "log").run(script)
 
 
 def test_rows_that_a_follower_sends_after_the_end_of_the_job_are_not_taken_for_a_wrong_theta(

@@ -45,6 +45,11 @@ class Newest(NamedTuple):
         return first <= serial_of(file) <= last
 
 
+def empty_record(folder: Path) -> Newest:
+    """Return the record of a state directory before its first snapshot. No snapshot has its serial, which is 0."""
+    return Newest(folder / f"{0:010}-{0:08}-{0:064}.safetensors", 0)
+
+
 def read_newest(folder: Path) -> Newest | None:
     """Return the record of a state directory; None if it has none. Raises `OSError`."""
     return max(_records(folder).values(), default=None)
@@ -65,7 +70,7 @@ def usable_files(record: Newest | None, files: list[Path]) -> list[Path]:
 
 def check_not_missing(record: Newest, files: Sequence[Path]) -> None:
     """Raise `StateError` unless the recorded snapshot or a later one is among the files."""
-    if any(serial_of(file) >= serial_of(record.file) for file in files):
+    if max(map(serial_of, files), default=0) >= serial_of(record.file):
         return
     advice = "create an empty file of that name: the job then falls back to the snapshot before it"
     if not any(tag_of(file) == tag_of(record.file) for file in files):

@@ -13,7 +13,7 @@ from paramserver.server.jobs.durability.recovery import replay_log
 from paramserver.server.storage.skipped import KEPT_SKIPPED, skipped_files
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.untrusted_state import keep_only_snapshots, rewrite
-from paramserver.snapshots.files import newest_snapshots, snapshot_files, stored_jobs
+from paramserver.snapshots.files import newest_snapshots, serial_of, snapshot_files, stored_jobs
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError, UnreadableFile
 from paramserver.wire.job.methods import load_nothing
@@ -101,6 +101,14 @@ def test_a_snapshot_that_was_missing_when_the_job_continued_is_ignored(
         save(tmp_path, *later_versions)
     with opened(tmp_path) as directory:
         assert [each.version for each in directory.restorable_ranges()] == [*later_versions, 3]
+
+
+def test_an_unrecorded_first_snapshot_does_not_replace_a_job_that_began_while_it_was_missing(tmp_path: Path) -> None:
+    unrecorded = save_without_record(tmp_path, 7)
+    with missing(unrecorded):
+        [later] = save(tmp_path, 3, job_id="k")
+    assert serial_of(later) > serial_of(unrecorded)
+    assert recovered(tmp_path) == (3, [])
 
 
 def test_a_snapshot_that_is_not_recorded_counts_if_it_is_there(tmp_path: Path) -> None:

@@ -330,7 +330,7 @@ def test_every_failed_fsync_while_a_job_resumes_is_a_state_error(
                 assert "Input/output error" in str(error)  # noqa: PT017
             else:
                 break
-    assert syncs == (1 if version else 4)
+    assert syncs == (2 if version else 5)
 
 
 def fail(*_: object) -> None:
@@ -343,7 +343,8 @@ def test_a_snapshot_number_is_not_reused_after_a_failed_directory_sync(
     fsync = os.fsync
 
     def fail_on_directories(descriptor: int) -> None:
-        if Path(os.readlink(f"/proc/self/fd/{descriptor}")).is_dir():
+        is_renamed = not (tmp_path / "snapshot.partial").exists()
+        if is_renamed and Path(os.readlink(f"/proc/self/fd/{descriptor}")).is_dir():
             fail()
         fsync(descriptor)
 
