@@ -1,4 +1,4 @@
-"""Records which snapshot of a state directory is the newest that all servers have saved, so that its loss is noticed.
+"""Records which snapshot of a state directory is the newest, so that its loss is noticed.
 
 The record is the name of an empty file, `newest-<version>-<name of the snapshot without its suffix>`. It has no content
 that could be damaged, and one rename changes it. It is written after the snapshot, so it can only be behind.
@@ -32,7 +32,8 @@ class Newest(NamedTuple):
 
     #: The snapshot, which must exist unless there is a later one.
     file: Path
-    #: The newest version of θ that all servers have saved. After a fallback, `file` has an earlier one.
+    #: The newest version of θ that all servers have saved. After a fallback, `file` has an earlier one. On a
+    #: follower, it may have a later one.
     version: int
     #: The serial of a later snapshot that may have been written; 0 if there is none.
     saving: int = 0

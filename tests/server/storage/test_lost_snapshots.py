@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -73,12 +74,17 @@ def test_an_empty_file_in_place_of_a_lost_snapshot_allows_the_fallback(tmp_path:
     assert recovered(tmp_path) == (3, ["fallback"])
 
 
-def test_a_follower_misses_only_a_snapshot_that_all_servers_have_saved(tmp_path: Path) -> None:
+def test_a_follower_misses_a_snapshot_that_is_not_confirmed_until_the_servers_discard_it(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(1), common=0)
         confirmed = directory.save(snapshot(3), common=1).file
         directory.confirm()
-        directory.save(snapshot(7), common=3).file.unlink()
+        unconfirmed = directory.save(snapshot(7), common=3).file
+    with missing(unconfirmed):
+        refused_untouched(tmp_path, f"{unconfirmed} is missing")
+    with opened(tmp_path) as directory:
+        directory.restorable_ranges()
+        directory.continue_from(snapshot(0), 3)
     with opened(tmp_path) as directory:
         assert (directory.confirmed_version, directory.has_lost_snapshot) == (3, False)
     confirmed.unlink()
@@ -87,8 +93,8 @@ def test_a_follower_misses_only_a_snapshot_that_all_servers_have_saved(tmp_path:
 
 def save_without_record(path: Path, version: int) -> Path:
     """Save a snapshot like a server that is killed before it records it."""
-    with opened(path) as directory:
-        return directory.save(snapshot(version), common=version - 1).file
+    with opened(path) as directory, patch.object(directory, "_record_newest"):
+        return directory.save(snapshot(version)).file
 
 
 @pytest.mark.parametrize("later_versions", [[], [5]])
@@ -113,8 +119,18 @@ def test_an_unrecorded_first_snapshot_does_not_replace_a_job_that_began_while_it
 
 def test_a_snapshot_that_is_not_recorded_counts_if_it_is_there(tmp_path: Path) -> None:
     save(tmp_path, 3)
-    save_without_record(tmp_path, 7)
-    assert recovered(tmp_path) == recovered(tmp_path) == (7, [])
+    unrecorded = save_without_record(tmp_path, 7)
+    assert recovered(tmp_path) == (7, [])
+    with missing(unrecorded):
+        refused_untouched(tmp_path, f"{unrecorded} is missing")
+
+
+def test_the_warning_of_a_fallback_survives_damage_to_the_snapshot_that_holds_it(tmp_path: Path) -> None:
+    _, newest = save(tmp_path, 3, 7)
+    flip(newest)
+    [with_warning] = save(tmp_path, 3)
+    flip(with_warning)
+    assert recovered(tmp_path) == (3, ["fallback"])
 
 
 @pytest.mark.parametrize(("pattern", "saves"), [("*.safetensors", []), ("*", [3])])

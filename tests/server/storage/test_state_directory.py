@@ -330,7 +330,7 @@ def test_every_failed_fsync_while_a_job_resumes_is_a_state_error(
                 assert "Input/output error" in str(error)  # noqa: PT017
             else:
                 break
-    assert syncs == (2 if version else 5)
+    assert syncs == (3 if version else 5)
 
 
 def fail(*_: object) -> None:
