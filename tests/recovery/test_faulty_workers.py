@@ -79,7 +79,9 @@ def test_a_local_worker_that_is_killed_is_noticed_without_waiting_for_heartbeats
 def test_a_frozen_worker_is_replaced_before_its_lease_ends_and_fenced_when_it_wakes(cluster: Cluster) -> None:
     """`server/engine/test_deadlines.py` checks the exact times, on a clock that a busy machine cannot delay."""
     control = cluster.server()
-    frozen, _ = cluster.workers(control, "w0", "w1")
+    # In shared memory, the worker would see that θ has changed, and would not push at all.
+    frozen, _ = (cluster.worker(control, name, "--transport", "stream") for name in ("w0", "w1"))
+    control.joined("w0", "w1")
     # Otherwise it may be overtaken as a slow worker before its heartbeats are missed.
     control.submit(steady_job(cluster, server__balance="processes", server__lease_s=3600.0))
     # The pace is measured every second and sent with the next work.
@@ -87,7 +89,8 @@ def test_a_frozen_worker_is_replaced_before_its_lease_ends_and_fenced_when_it_wa
     version = control.when(lambda status: status.seconds > measured).version
     control.when(lambda status: status.version > version + 1)
     signal_family(frozen, signal.SIGSTOP)
-    control.when(lambda status: holders(status) == {"w1"})
+    version = control.when(lambda status: holders(status) == {"w1"}).version
+    control.when(lambda status: status.version > version)
     assert {w.name: w.state for w in control.status().workers} == {"w0": "silent", "w1": "ready"}
     assert last_death(control, "w0").end == math.inf
     signal_family(frozen, signal.SIGCONT)
