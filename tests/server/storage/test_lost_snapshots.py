@@ -109,6 +109,27 @@ def test_a_snapshot_that_was_missing_when_the_job_continued_is_ignored(
         assert [each.version for each in directory.restorable_ranges()] == [*later_versions, 3]
 
 
+def test_an_abandoned_snapshot_is_set_aside_before_the_record_names_another(tmp_path: Path) -> None:
+    save(tmp_path, 3)
+    first = save_without_record(tmp_path, 7)
+    with missing(first):
+        save(tmp_path, 5)
+        save_without_record(tmp_path, 9).unlink()
+    assert recovered(tmp_path) == (5, [])
+    assert skipped(tmp_path) == [first.name]
+
+
+def test_a_follower_knows_of_a_fallback_until_a_later_snapshot_is_confirmed(tmp_path: Path) -> None:
+    _, newest = save(tmp_path, 3, 7)
+    flip(newest)
+    with opened(tmp_path) as directory:
+        directory.restorable_ranges()
+        directory.save(snapshot(8), common=3)
+        assert directory.has_lost_snapshot
+        directory.confirm()
+        assert not directory.has_lost_snapshot
+
+
 def test_an_unrecorded_first_snapshot_does_not_replace_a_job_that_began_while_it_was_missing(tmp_path: Path) -> None:
     unrecorded = save_without_record(tmp_path, 7)
     with missing(unrecorded):
@@ -138,9 +159,11 @@ def test_starting_an_older_copy_does_not_keep_the_current_files_from_coming_back
     tmp_path: Path, pattern: str, saves: list[int]
 ) -> None:
     current, older = tmp_path / "current", tmp_path / "older"
-    save(current, 3)
-    shutil.copytree(current, older)
-    save(current, 5, 7)
+    with opened(current) as directory:
+        directory.save(snapshot(3))
+        shutil.copytree(current, older)
+        for version in (5, 7):
+            directory.save(snapshot(version))
     save(older, *saves)
     for file in current.glob(pattern):
         shutil.copy(file, older)
