@@ -63,6 +63,7 @@ BOUNDS = {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}
 #: What `train` accepts for a key besides the type that it has in a job file.
 OBJECTS = {
     "start": "Path | Result | TrainedModel",
+    "points": "NDArray[Any]",
     "label": "int",
     "weight": "int",
     "mode": "str | Consistency | type[Consistency]",
@@ -87,6 +88,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, TypedDict
+
+from numpy.typing import NDArray
 
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import TrainedModel
@@ -284,6 +287,8 @@ def _type_in_call(kind: Any) -> str:
         return f"Literal{json.dumps(arguments)}"
     if origin is list:
         return "Sequence[str | int]" if arguments == (str,) else f"Sequence[{_type_in_call(arguments[0])}]"
+    if origin is tuple:
+        return "Sequence[float]"
     if origin is dict:
         return f"Mapping[Any, {_type_in_call(arguments[1])}]"
     return "None" if kind is NoneType else "Mapping[str, Any]" if issubclass(kind, Section) else str(kind.__name__)

@@ -149,6 +149,7 @@ FEATURES = [
     # Optimizers and the steps before and after them, with every way to shard the data.
     rounds("nesterov", optimizer={"momentum": 0.9, "nesterov": True, "weight_decay": 0.01}, data={"batch_size": 0}),
     rounds("adam", optimizer={"name": "adam", "clip_norm": 0.3}),
+    rounds("piecewise", optimizer={"schedule": "piecewise", "points": [[0, 0.0], [2, 1.0], [7, 0.1]]}),
     rounds("adamw", optimizer={"name": "adamw", "weight_decay": 0.1, "schedule": "cosine", "warmup_steps": 2}),
     rounds("adagrad", optimizer={"name": "adagrad"}, data={"standardize": True}),
     rounds("rmsprop", optimizer={"name": "rmsprop", "momentum": 0.5}),

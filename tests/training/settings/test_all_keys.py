@@ -103,6 +103,7 @@ EXAMPLES = {
     "decay_steps": Example(3, STEP),
     "decay_rate": Example(0.5, STEP),
     "final_learning_rate": Example(0.01, {"schedule": "cosine"}),
+    "points": Example([(0, 0.0), (3, 1.0)], {"schedule": "piecewise", "points": [(0, 1.0)]}),
     "groups": Example([{"tensors": ["w"], "learning_rate": 0.01}]),
     "target_loss": Example(1e9, {"steps": 30}),
     "tolerance": Example(1e9),

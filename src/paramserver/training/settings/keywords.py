@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, TypedDict
 
+from numpy.typing import NDArray
+
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.wire.job.methods import Aggregation, Compressor, Consistency, Optimizer
@@ -25,7 +27,7 @@ class Settings(TypedDict, total=False):
       refuse_norm, local_steps, local_update, local_learning_rate, epochs, steps, min_steps, seed, dtype.
     - Section `optimizer`: learning_rate, limit_rate, momentum, nesterov, weight_decay, beta1, beta2, epsilon, rho,
       initial_accumulator, l1, l2, beta, curvature, clip_norm, schedule, warmup_steps, decay_steps, decay_rate,
-      final_learning_rate, groups.
+      final_learning_rate, points, groups.
     - Section `stop`: target_loss, tolerance, max_seconds, early_stopping, watch.
     - Section `server`: durability, snapshot_every_s, lease_s, stuck_s, absent_s, balance, table_max_rows,
       table_max_age.
@@ -87,11 +89,12 @@ class Settings(TypedDict, total=False):
     beta: float
     curvature: bool
     clip_norm: float
-    schedule: Literal["constant", "step", "cosine"]
+    schedule: Literal["constant", "step", "cosine", "piecewise"]
     warmup_steps: int
     decay_steps: int
     decay_rate: float
     final_learning_rate: float
+    points: Sequence[Sequence[float]] | NDArray[Any]
     groups: Sequence[Mapping[str, Any]]
     target_loss: float | None
     tolerance: float

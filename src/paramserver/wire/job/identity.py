@@ -30,6 +30,9 @@ WRITTEN = "written"
 #: Placeholder for an entry that is missing from an identity.
 MISSING_VALUE = "none"
 
+#: Error messages do not print longer values, such as the points of a schedule.
+_MAX_PRINTED_CHARS = 500
+
 
 def why_cannot_continue(saved: Job, requested: Job, ignored: Collection[str] = ()) -> list[str]:
     """Return a phrase for each difference that keeps `requested` from continuing `saved`; none if it can.
@@ -111,7 +114,8 @@ def differences(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
         if old == new or (name.startswith(FILE_PREFIX) and not (name in before and name in now)):
             continue
         is_digest = old.startswith(DIGEST_PREFIX) or new.startswith(DIGEST_PREFIX)
-        phrases.append(name.removeprefix(FILE_PREFIX) + (" has changed" if is_digest else f" is {new}, not {old}"))
+        is_hidden = is_digest or max(len(old), len(new)) > _MAX_PRINTED_CHARS
+        phrases.append(name.removeprefix(FILE_PREFIX) + (" has changed" if is_hidden else f" is {new}, not {old}"))
     return phrases
 
 

@@ -7,11 +7,13 @@ A new optimizer needs a record in `OPTIMIZERS`, a field for each new option, and
 from __future__ import annotations
 
 import re
+import reprlib
 from collections.abc import Collection, Iterable, Mapping
 from fnmatch import translate
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Self
 
-from pydantic import Field, model_validator
+import numpy as np
+from pydantic import BeforeValidator, Field, model_validator
 
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.section import OR_CUSTOM, Section
@@ -31,7 +33,7 @@ from paramserver.wire.job.setting import (
     declarations,
     setting,
 )
-from paramserver.wire.limits import MAX_PATTERN_CHARS, MAX_PATTERN_COST
+from paramserver.wire.limits import MAX_COUNT, MAX_PATTERN_CHARS, MAX_PATTERN_COST, MAX_SCHEDULE_POINTS
 
 
 class Rates(NamedTuple):
@@ -98,7 +100,7 @@ OPTIMIZERS = {
 _CUSTOM_OPTIMIZER = OptimizerRecord({}, None)
 
 #: The schedule that each of these keys belongs to.
-SCHEDULE_OPTIONS = {"decay_steps": "step", "decay_rate": "step", "final_learning_rate": "cosine"}
+SCHEDULE_OPTIONS = {"decay_steps": "step", "decay_rate": "step", "final_learning_rate": "cosine", "points": "piecewise"}
 
 if TYPE_CHECKING:
     OptimizerName = str
@@ -129,6 +131,27 @@ def without_other_schedules(keys: Mapping[str, Any], schedule: Any) -> dict[str,
 def _option(default: float | bool, **bounds: Any) -> Any:
     """Return the field of an option. Optimizers whose records do not list the option allow only `default`."""
     return setting(default, RESULT, JOB | PROGRAM | PRIVATE, SERVER, is_option=True, **bounds)
+
+
+def _checked_points(value: Any) -> list[tuple[int, float]]:
+    """Return the points of a schedule as pairs of Python numbers. Steps may be floats, as they are in a numpy array."""
+    try:
+        pairs = [(step, factor) for step, factor in value]
+    except (TypeError, ValueError):
+        raise ValueError(f"{reprlib.repr(value)} found; a list of pairs of step and factor is expected") from None
+    if len(pairs) > MAX_SCHEDULE_POINTS:
+        raise ValueError(f"{len(pairs):,} points found; the limit is {MAX_SCHEDULE_POINTS:,}: leave out some steps")
+    number = int, float, np.integer, np.floating
+    previous = -1
+    for step, factor in pairs:
+        if not (isinstance(step, number) and 0 <= step <= MAX_COUNT and step % 1 == 0):
+            raise ValueError(f"the step {reprlib.repr(step)} is not a whole number from 0 to {MAX_COUNT:,}")
+        if step <= previous:
+            raise ValueError(f"step {step} follows step {previous}, but the steps must ascend")
+        if not (isinstance(factor, number) and 0 <= factor <= MAX_COUNT):
+            raise ValueError(f"the factor of step {step} is {reprlib.repr(factor)}; 0 to {MAX_COUNT:,} is allowed")
+        previous = int(step)
+    return [(int(step), float(factor)) for step, factor in pairs]
 
 
 class TensorGroup(Section):
@@ -197,8 +220,10 @@ class OptimizerSection(SettingsSection):
     curvature: bool = setting(False, RESULT, JOB | LBFGS, WORKER, is_option=True)
     #: Maximum norm of the whole gradient, which is scaled down to it; 0: no limit. Averaged tensors are left out.
     clip_norm: float = setting(0.0, RESULT, JOB | PROGRAM | PRIVATE, SERVER, ge=0)
-    #: How the learning rate falls.
-    schedule: Literal["constant", "step", "cosine"] = setting("constant", RESULT, JOB | PROGRAM | PRIVATE, SERVER)
+    #: How the learning rate changes.
+    schedule: Literal["constant", "step", "cosine", "piecewise"] = setting(
+        "constant", RESULT, JOB | PROGRAM | PRIVATE, SERVER
+    )
     #: Steps over which the learning rate first rises.
     warmup_steps: int = setting(0, RESULT, JOB | PROGRAM | PRIVATE, SERVER, ge=0)
     #: `step`: steps between two decays.
@@ -207,6 +232,10 @@ class OptimizerSection(SettingsSection):
     decay_rate: float = setting(0.1, RESULT, JOB | PROGRAM | ALL_METHODS, SERVER, gt=0, le=1)
     #: `cosine`: the learning rate that is reached after the last step.
     final_learning_rate: float = setting(0.0, RESULT, JOB | PROGRAM | ALL_METHODS, SERVER, ge=0)
+    #: `piecewise`: pairs of a step and a factor of the learning rate. See docs/job-file.md#schedules.
+    points: Annotated[list[tuple[int, float]], BeforeValidator(_checked_points)] = setting(
+        [], RESULT, JOB | PROGRAM | ALL_METHODS, SERVER, is_provisional=True, repr=False
+    )
     #: Other settings for some tensors. See docs/job-file.md#groups-of-tensors.
     groups: list[TensorGroup] = setting([], RESULT, JOB | PROGRAM | PRIVATE, SERVER, fail_fast=True)
 
@@ -226,9 +255,15 @@ class OptimizerSection(SettingsSection):
             value = getattr(self, option)
             if self.schedule != schedule and value != self.default_of(option):
                 raise ValueError(
-                    f"{option} = {value} needs schedule = {schedule!r}, found {self.schedule!r}: set that schedule, "
-                    f"or leave out {option}"
+                    f"{option} = {reprlib.repr(value)} needs schedule = {schedule!r}, found {self.schedule!r}: "
+                    f"set that schedule, or leave out {option}"
                 )
+        if self.schedule == "piecewise" and not self.points:
+            raise ValueError("schedule = 'piecewise' needs points, pairs of step and factor such as [[0, 1], [99, 0]]")
+        if self.schedule == "piecewise" and self.warmup_steps:
+            raise ValueError(
+                f"warmup_steps = {self.warmup_steps} has no meaning for schedule = 'piecewise': let the points rise"
+            )
         if self.final_learning_rate > self.learning_rate:
             raise ValueError(
                 f"final_learning_rate = {self.final_learning_rate} is above"
