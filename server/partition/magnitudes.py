@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import numpy as np
+
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.health.divergence import RISE_FACTOR
 from paramserver.server.partition.store import Store
@@ -56,7 +58,12 @@ def _measure(store: Store, headers: Sequence[ev.GradientHeader]) -> tuple[float,
     theta = magnitude(store.cut(store.theta))
     for header in headers:
         if samples := sum(each.samples for each in header.shard_headers):
-            gradient = max(gradient, magnitude(store.incoming.held[header.node].blocks) / samples)
+            parts = store.incoming.held[header.node].blocks
+            if parts and (values := store.updater.pushed_as_values):
+                # These are not gradients, and a counter among them grows without limit.
+                whole = np.concatenate(parts)
+                parts = [whole[tensor.place] for tensor in store.layout.tensors if tensor.name not in values]
+            gradient = max(gradient, magnitude(parts) / samples)
     if store.tables is not None:
         for header in ev.shard_headers(headers):
             for rows, gradients in store.tables.held_rows(header.shard):

@@ -91,6 +91,8 @@ class Updater:
         self._needs_norm = needs_norm(job)
         #: Names of the averaged tensors on all servers.
         self.averaged = job.optimizer.averaged(tensor.name for tensor in layout.whole.tensors)
+        #: See `Job.pushed_as_values`.
+        self.pushed_as_values = job.pushed_as_values(self.averaged)
         #: The ranges that `clip_norm` and a weight scale: all tensors that are not averaged.
         self._clipped = [tensor.place for tensor in layout.tensors if tensor.name not in self.averaged]
         threads = max(1, min(MAX_THREADS, len(self._block_ranges) // BLOCKS_PER_THREAD))
@@ -210,6 +212,8 @@ class Updater:
                 if self._group_ranges:
                     _add_up(terms, scale, summed)
                     for group_range in self._group_ranges[index]:
+                        if self.pushed_as_values and group_range.optimizer is None:
+                            _to_change(summed[group_range.place], block[group_range.place], info.delay)
                         group_range.update(block, summed, state, info, scratch)
                 elif update_by_terms is not None:
                     update_by_terms(block, terms, scale, state, info)
@@ -296,6 +300,17 @@ def mean_loss(headers: Sequence[GradientHeader]) -> float:
 def _total_weight(headers: Sequence[GradientHeader]) -> float:
     """Return the sum of the weights; 1 if no target counts, since the gradients are then 0."""
     return math.fsum([header.weight for header in headers]) or 1.0
+
+
+def _to_change(pushed: Array, stored: Array, delay: int) -> None:
+    """Replace pushed values by the change that moves the stored ones towards them, by 1 / (1 + delay) of the way.
+
+    The result lies between the two. After several pushes that began at the current θ, it is their mean, as in `sync`.
+    """
+    np.subtract(stored, pushed, out=pushed)
+    # Multiplying by the samples and dividing again rounds a value, so that a constant would drift.
+    pushed[np.abs(pushed) <= 2 * np.finfo(pushed.dtype).eps * np.abs(stored)] = 0
+    pushed /= 1 + delay
 
 
 def _add_up(terms: Terms, scale: float, out: Array) -> None:

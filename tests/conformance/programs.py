@@ -83,7 +83,9 @@ class ModelProgram:
         with self._lock:
             gradient = shard_gradient(self._computation, theta, shard, step)
         rows = {table: (keys[table], gradient.arrays[table]) for table in keys}
-        server.push(self._numbered(gradient.arrays) | rows, gradient.samples, gradient.loss)
+        # A program pushes changes, but `shard_gradient` has already turned them into new values.
+        changes = {name: theta[name] - gradient.arrays[name] for name in self._computation.job.pushed_as_values(theta)}
+        server.push(self._numbered(gradient.arrays | changes) | rows, gradient.samples, gradient.loss)
 
 
 class ProgramLoop(OneLoop):

@@ -72,6 +72,14 @@ class UnaryRank:
             self._jobs.on_message(self.session, pb.TrainRequest(initial=initial), theta.data.cast("B"))
         self._jobs.leave(self.session, "it has created the job")
 
+    def keep_old_values(self) -> None:
+        """Remember the averaged tensors that the rank has just pulled, because it will push their changes."""
+        store = self._controller.store
+        assert store is not None
+        if names := store.updater.pushed_as_values:
+            theta = store.layout.views(store.theta)
+            self.session.old_values = store.version, {name: theta[name].copy() for name in names}
+
     def push(self, push: pb.Push, gradient: Array) -> str:
         """Hand a gradient to the engine; return why it is refused, or an empty string if it is accepted.
 
@@ -106,6 +114,15 @@ class UnaryRank:
         controller = self._controller
         store = self._controller.store
         assert store is not None
+        if store.updater.pushed_as_values:
+            changes = store.layout.views(gradient)
+            if self.session.old_values[0] != push.version:
+                # The old values are unknown, as after a restart. The gradient counts, but these changes do not.
+                self.keep_old_values()
+                for name in store.updater.pushed_as_values:
+                    changes[name][...] = 0
+            for name, old in self.session.old_values[1].items():
+                changes[name][...] = old * push.samples - changes[name]
         for offset in range(0, gradient.size, store.chunk):
             push.offset = offset
             chunk = gradient[offset : offset + store.chunk].data.cast("B")

@@ -107,6 +107,7 @@ class ParameterService(ParameterServiceServicer):
         response = messages.to_response(store.theta, store.layout, store.version, request.as_bytes)
         response.step = controller.engine.clocks[request.rank]
         response.warnings.extend(warnings_of(controller))
+        rank.keep_old_values()
         rank.session.sent += store.theta.nbytes
         self._jobs.totals.bytes_sent += store.theta.nbytes
         return response

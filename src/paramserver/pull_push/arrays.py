@@ -269,10 +269,12 @@ def write_gradient(
     buffer: Buffer,
     tables: Mapping[str, Table],
     pulled_keys: Mapping[str, DistinctKeys],
+    old_values: Mapping[str, Array],
 ) -> tuple[Gradient, dict[str, DistinctKeys]]:
     """Check the arguments of `push`, and copy them. The dense tensors go to `buffer`, multiplied by `samples`.
 
-    Keys that equal their table's `pulled_keys` are not sorted again.
+    Keys that equal their table's `pulled_keys` are not sorted again. The tensors in `old_values` get their new values
+    instead of their changes, see `Job.pushed_as_values`.
 
     Returns:
         The gradient, and the keys of its rows for every table.
@@ -300,7 +302,8 @@ def write_gradient(
     with np.errstate(over="ignore", invalid="ignore"):
         for name, view in out.items():
             values = _checked_gradient(name, gradient[name], view.shape, dtype)
-            _check_finite(name, values, np.multiply(values, samples, out=view))
+            pushed = old_values[name] - values if name in old_values else values
+            _check_finite(name, values, np.multiply(pushed, samples, out=view))
         for name, table in tables.items():
             pair = gradient.get(name, (NO_KEYS, np.empty((0, table.dim), dtype)))
             if not isinstance(pair, tuple | list) or len(pair) != 2:

@@ -93,6 +93,9 @@ class Connection:
         self._yielded_at: float | None = None
         #: The version of θ at the first pull of `_step`, which decides its staleness; None before that pull.
         self._pulled_version: int | None = None
+        self._pushed_as_values = job.pushed_as_values(self._tensor_order)
+        #: Those tensors at the step's first pull. Later pulls repeat them, so that a change has only one old value.
+        self._old_values: dict[str, Array] = {}
         #: Whether `_step` was lost during a pull, or the job was stopped. Its push is dropped.
         self._is_obsolete = False
         self._has_looped = self._has_finished = self._is_closed = False
@@ -132,6 +135,7 @@ class Connection:
             self.rank = step.assignment.shard
             self._yielded_at = time.perf_counter()
             self._pulled_version = None
+            self._old_values = {}
             yield number
         self._has_finished = True
 
@@ -179,6 +183,8 @@ class Connection:
         if rows is None:
             step = None if self._source.end is not None else self._step_with_current_theta()
             theta = self._result()[0] if step is None else step.theta
+            if step is not None and self._yielded_at is not None:
+                theta = theta | self._keep_old_values(step)
             return {name: theta[name].copy() for name in self._tensor_order}
         wanted = parse_row_keys(rows)
         check_names("table", wanted, self._tables)
@@ -186,6 +192,10 @@ class Connection:
         pulled = spread_rows(wanted, self._pull_rows(wanted))
         self._pulled_rows |= pulled
         return pulled
+
+    def _keep_old_values(self, step: Step) -> dict[str, Array]:
+        self._old_values = self._old_values or {name: step.theta[name].copy() for name in self._pushed_as_values}
+        return self._old_values
 
     def _step_with_current_theta(self) -> Step | None:
         """Return a step whose θ is current; None if the job has ended."""
@@ -270,7 +280,9 @@ class Connection:
         version = step.version if self._pulled_version is None else self._pulled_version
         while step is not None:
             try:
-                copied, wanted = write_gradient(gradient, samples, loss, step.buffer, self._tables, self._pulled_keys)
+                copied, wanted = write_gradient(
+                    gradient, samples, loss, step.buffer, self._tables, self._pulled_keys, self._keep_old_values(step)
+                )
             except NotFinite as error:
                 raise NotFinite(f"{error}. {self._report_not_finite(step, error)}") from None
             self._step = self._yielded_at = None

@@ -121,6 +121,9 @@ def test_groups_may_average_tensors_but_no_tables() -> None:
         check_job(job, ["films.table", "users.table"])
     followed = Job.from_dict(base | {"optimizer": {"groups": [{"tensors": ["users.table"]}, averaged]}})
     check_job(followed, ["films.table", "users.table"])
+    train = {"mode": "async", "local_steps": 2, "local_update": "difference", "local_learning_rate": 1.0}
+    with pytest.raises(JobError, match="average = true, together with local steps in mode 'async', cannot be"):
+        check_job(Job.from_dict(base | {"train": train, "optimizer": {"groups": [averaged]}}), ["films.table"])
 
 
 def test_keys_must_be_ascending_and_match_their_payload() -> None:

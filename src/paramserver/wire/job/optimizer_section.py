@@ -163,7 +163,8 @@ class TensorGroup(Section):
     learning_rate: float | None = Field(default=None, gt=0)
     weight_decay: float | None = Field(default=None, ge=0)
     #: The tensors are not optimised: an update replaces them by the mean of the values that the workers computed, such
-    #: as the running statistics of a batch normalisation. A worker sends the old value minus the new one as gradient.
+    #: as the running statistics of a batch normalisation. Their gradient is the old value minus the new one.
+    #: Outside `sync`, see `Job.pushed_as_values`.
     average: bool = False
 
     @model_validator(mode="after")

@@ -162,6 +162,11 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
             f"train.local_steps = {train.local_steps} with local_update = 'gradient'",
             "leave out local_steps, or use 'difference' if the model has a `learn` method",
         ),
+        (
+            train.uses_local_steps and train.mode != "sync" and any(group.average for group in optimizer.groups),
+            f"optimizer.groups with average = true, together with local steps in mode {train.mode!r},",
+            "use mode 'sync'",
+        ),
         (train.is_robust, f"train.aggregate = {train.aggregate!r}", "use 'mean'"),
         (train.refuse_norm > 0, f"train.refuse_norm = {train.refuse_norm:g}", "leave it out"),
         (job.server.durability == "log", "server.durability = 'log'", "use 'snapshot'"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import pull_push_pb2 as api
 from tests.support.processes.cluster import DEADLINE_S, Control
 from tests.support.server.unary_job import UnaryJob, refused, tensor, w_of
 
@@ -150,3 +151,14 @@ def test_plain_calls_get_the_warnings(control: Control) -> None:
         job.step(0, [10**step, 0])
     assert job.pull(0).warnings == job.pull().warnings
     assert job.pull().warnings[0].startswith("the run diverged")
+
+
+def test_in_async_a_stale_change_keeps_an_averaged_tensor_between_the_workers_values(control: Control) -> None:
+    groups = [{"tensors": ["w"], "average": True}]
+    job = UnaryJob(control, workers=4, mode="async", init={"w": tensor([1, 0])}, settings={"groups": groups}).create()
+    for rank, pulled in enumerate([job.pull(rank) for rank in range(3)]):
+        assert job.push(rank, pulled, [1, -rank], samples=4).counted
+    assert w_of(job.pull(0)) == [0, 1]
+    # The server does not know what this rank has pulled, as after a restart.
+    assert job.push(3, api.PullResponse(), [1, -9]).counted
+    assert w_of(job.pull(3)) == [0, 1]
