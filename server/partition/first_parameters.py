@@ -151,8 +151,10 @@ def _receive_rows(draft: InitialInProgress, initial: pb.Initial, payload: memory
     """Add initial rows to an embedding table."""
     if draft.tables is None:
         raise TensorError("the initial parameters hold rows of tables, but the job has no tables")
-    if rows := draft.tables.parse_rows(initial, payload, draft.arrived[initial.table], len(draft.state_names)):
+    has_state = bool(draft.state_names or draft.earlier_updates)
+    if rows := draft.tables.parse_rows(initial, payload, draft.arrived[initial.table], has_state):
         draft.tables.insert(initial.table, *rows)
         draft.arrived[initial.table] += initial.count
+        draft.row_bytes += rows.rows.nbytes
         if shortage := draft.tables.memory_shortage():
             raise MemoryError(f"the server {shortage}")

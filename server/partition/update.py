@@ -23,6 +23,7 @@ from paramserver.server.partition.optimizers.schedule import learning_rate
 from paramserver.server.partition.round_sum import GradientBlocks, Terms
 from paramserver.system.cores import usable_cores
 from paramserver.wire.job.methods import Methods
+from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Ending
 from paramserver.wire.tensors import kernels
@@ -259,12 +260,13 @@ def update_scalars(
     headers: Sequence[GradientHeader],
     earlier_updates: int,
     has_tables: bool,
+    rule: OptimizerSection | None = None,
 ) -> tuple[StepInfo, float, float]:
     """Return the optimizer's step info, the `mean_scale`, and a factor for staleness.
 
     With `staleness_scaling` the learning rate is divided by 1 + delay, after Zhang et al., "Staleness-aware Async-SGD
     for Distributed Deep Learning", 2015. The last factor is 1 except for `ftrl`: its state assumes one learning rate
-    for all steps, so the gradient is scaled instead.
+    for all steps, so the gradient is scaled instead. `rule` is the optimizer of a table, which may not be the job's.
 
     Warning: if all delays are equal, this is the same as a smaller learning rate.
     """
@@ -273,7 +275,7 @@ def update_scalars(
     delay = version - 1 - min(header.version for header in headers)
     staleness_factor = 1.0 / (1 + delay) if job.train.staleness_scaling else 1.0
     info = StepInfo(earlier_updates + version, rate, delay=delay, seed=job.train.seed, earlier_updates=earlier_updates)
-    if job.optimizer.record.has_fixed_rate:
+    if (rule or job.optimizer).record.has_fixed_rate:
         return info, scale, staleness_factor
     return info._replace(learning_rate=rate * staleness_factor), scale, 1.0
 

@@ -268,6 +268,14 @@ FEATURES = [
             ],
         },
     ),
+    rounds(
+        "tables-own-optimizers",
+        **WORDS,
+        optimizer={
+            "name": "adam",
+            "groups": [{"tensors": ["v"], "name": "adagrad"}, {"tensors": ["w"], "name": "ftrl", "l1": 0.003}],
+        },
+    ),
     # Validation.
     rounds("validated", data=VALIDATED, optimizer={"name": "adam"}),
     # Its best θ is not its last.

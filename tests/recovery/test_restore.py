@@ -15,6 +15,8 @@ import paramserver as ps
 from paramserver.client.connection.backup import back_up
 from paramserver.server.restore import restore
 from paramserver.snapshots.files import snapshot_files
+from paramserver.wire.job.optimizer_section import OptimizerSection
+from tests.support.oracles.scalar_optimizers import SCALAR
 from tests.support.processes.cluster import DEADLINE_S, Cluster
 from tests.support.processes.servers import Servers
 from tests.support.storage.file_size_limit import full
@@ -80,6 +82,79 @@ def test_a_program_keeps_its_optimizer_on_more_and_on_fewer_servers(cluster: Clu
     for number, steps in ((3, 25), (2, 30)):
         servers = move(servers, number)
         np.testing.assert_allclose(learn(servers.addresses, "job", steps), adagrad(steps), rtol=1e-5)
+
+
+@pytest.mark.ci
+def test_tables_keep_their_own_optimizers_through_a_kill_a_new_rate_and_a_restore(cluster: Cluster) -> None:
+    rules: dict[str, dict[str, Any]] = {
+        "a": {"name": "adagrad", "learning_rate": 0.3},
+        "f": {"name": "ftrl", "learning_rate": 0.7, "l1": 0.5, "l2": 0.1},
+        "s": {"name": "sgd", "learning_rate": 0.2},
+    }
+    first = np.linspace(-1, 1, 50)[:, None]
+    settings = {
+        "init": {"w": np.zeros(2)}
+        | {f"{name}.keys": KEYS for name in rules}
+        | {f"{name}.rows": first for name in rules},
+        "tables": dict.fromkeys(rules, ps.Table(1)),
+        "groups": [{"tensors": [name], **rule} for name, rule in rules.items()],
+        "optimizer": "adam",
+        "weight_decay": 0.1,
+        "dtype": "float64",
+    }
+    servers = Servers(cluster, 2, keep=True)
+    kills = {4: 1, 7: 0}
+    for steps in (10, 15):
+        with connect(servers.addresses, "job", steps=steps, **settings) as server:
+            for step in server.steps():
+                if step in kills:
+                    servers.kill(kills.pop(step))
+                if step == 12:
+                    with ps.Client(servers.addresses) as client:
+                        client.set("job", learning_rate=0.03)
+                server.push(ONE | dict.fromkeys(rules, (KEYS, target(step))))
+        if steps == 10:
+            servers = move(servers, 3)
+    theta = ps.read(servers.addresses, "job")
+    gradients = np.hstack([target(step) for step in range(15)]).tolist()
+    for name, rule in rules.items():
+        rates = [rule["learning_rate"]] * 15
+        formula = SCALAR[rule["name"]]
+        expected = [formula(first.item(key), OptimizerSection(**rule), gradients[key], rates) for key in KEYS]
+        np.testing.assert_allclose(theta[f"{name}.rows"][:, 0], expected, rtol=1e-11)
+
+
+@pytest.mark.ci
+def test_a_job_file_gives_a_table_its_own_optimizer_and_continues_on_more_servers(cluster: Cluster) -> None:
+    text = """
+        task = { use = "model.py:Model", start = "first.npz" }
+        data = { source = "rows.npz", batch_size = 0, shards = 2 }
+        train.dtype = "float64"
+        [optimizer]
+        name = "sgd"
+        learning_rate = 0.1
+        [[optimizer.groups]]
+        tensors = ["bias"]
+        name = "adagrad"
+        initial_accumulator = 1
+    """
+    folder = cluster.folder
+    np.savez(folder / "first.npz", w=np.zeros(5), **{"bias.keys": np.zeros(1, np.int64), "bias.rows": np.zeros((1, 1))})
+    job = write_project(folder, text)
+    ps.train(job, steps=3, run=folder / "run", servers=1, workers=1)
+    theta = ps.train(job, steps=6, run=folder / "run", servers=2, workers=1).theta
+    with np.load(folder / "rows.npz") as rows:
+        x, y = rows["x"], rows["y"]
+    keys, places = np.unique((x[:, 0] * 5).astype(np.int64), return_inverse=True)
+    w, bias, squares = np.zeros(5), np.zeros(keys.size), np.ones(keys.size)
+    for _ in range(6):
+        slopes = 2 * (x @ w + bias[places] - y) / len(y)
+        gradient = np.bincount(places, slopes)
+        squares += gradient**2
+        w -= 0.1 * slopes @ x
+        bias -= 0.01 * gradient / (np.sqrt(squares) + 1e-8)
+    np.testing.assert_allclose(theta["w"], w, rtol=1e-11)
+    np.testing.assert_allclose(theta["bias.rows"][:, 0], bias, rtol=1e-11)
 
 
 @pytest.mark.long

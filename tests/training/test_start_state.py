@@ -28,6 +28,8 @@ SPARSE = csr_array(X), Y
 FULL_BATCH: dict[str, Any] = {"batch_size": 0, "shards": 1, "workers": 0}
 ADAM = FULL_BATCH | {"optimizer": "adam", "learning_rate": 0.05}
 DIFFERENCE: dict[str, Any] = {"local_update": "difference", "local_learning_rate": 0.1}
+ADAGRAD_V = {"tensors": ["v"], "name": "adagrad", "initial_accumulator": 0.1}
+FTRL_W = {"tensors": ["w"], "name": "ftrl", "learning_rate": 0.7, "l1": 0.001}
 CARRIED = "start: the optimizer's state is carried over from "
 NOT_CARRIED = "start: the optimizer's state is not carried over, because "
 
@@ -74,6 +76,9 @@ class Averaging:
         ("mlp", {"optimizer": "adamw", "groups": [{"tensors": ["b*"], "learning_rate": 0.1}]}),
         ("factorization_machine", {"optimizer": "adam"}),
         ("factorization_machine", {"optimizer": "rmsprop", "momentum": 0.5}),
+        ("factorization_machine", {"optimizer": "adam", "groups": [ADAGRAD_V, FTRL_W]}),
+        ("factorization_machine", {"optimizer": "sgd", "groups": [{"tensors": ["v"], "name": "adam"}]}),
+        ("factorization_machine", {"optimizer": "ftrl", "groups": [{"tensors": ["v"], "name": "sgd"}]}),
         ("sparse_logistic_regression", {"optimizer": "adagrad"}),
         ("sparse_logistic_regression", {"optimizer": "ftrl", "l1": 0.5}),
     ],
@@ -199,6 +204,26 @@ def test_ftrl_continues_from_the_parameters_that_the_run_returned(model: str, ch
     np.testing.assert_allclose(now.theta[name], first.theta[name], atol=1e-5)
 
 
+def test_ftrl_in_a_group_keeps_its_rows_if_its_rate_changes() -> None:
+    model = "sparse_logistic_regression"
+    first = ps.train(model, SPARSE, steps=10, run="first", groups=[FTRL_W], **ADAM)
+    faster = [FTRL_W | {"learning_rate": 5.0}]
+    now = ps.train(model, (SPARSE[0] * 1e-9, Y), steps=1, start="first", groups=faster, **ADAM)
+    assert note_of(now) == CARRIED + "first"
+    assert np.abs(first.theta["w.rows"]).max() > 0.01
+    np.testing.assert_allclose(now.theta["w.rows"], first.theta["w.rows"], atol=1e-5)
+
+
+@pytest.mark.parametrize("name", ["rmsprop", "ftrl"])
+def test_another_optimizer_for_a_table_starts_without_state(name: str) -> None:
+    model = "factorization_machine"
+    ps.train(model, SPARSE, steps=2, run="first", groups=[ADAGRAD_V], table_max_age=9, **ADAM).save("saved")
+    settings = ADAM | {"steps": 2, "groups": [{"tensors": ["v"], "name": name}], "table_max_age": 9}
+    now = ps.train(model, SPARSE, start="first", **settings)
+    assert note_of(now) == NOT_CARRIED + f"first was trained with another optimizer for v: adagrad, not {name}"
+    assert now.theta_sha256 == ps.train(model, SPARSE, start="saved", **settings).theta_sha256
+
+
 @pytest.mark.parametrize(
     ("before", "now", "reason"),
     [
@@ -318,9 +343,10 @@ def test_a_run_cannot_start_from_its_own_directory() -> None:
 
 
 @pytest.mark.long
-def test_the_number_of_servers_may_change_between_the_days_and_within_one() -> None:
+@pytest.mark.parametrize("groups", [[], [ADAGRAD_V, FTRL_W]])
+def test_the_number_of_servers_may_change_between_the_days_and_within_one(groups: list[dict[str, Any]]) -> None:
     model = "factorization_machine"
-    settings = ADAM | {"workers": 1, "table_max_age": 100}
+    settings = ADAM | {"workers": 1, "table_max_age": 100, "groups": groups}
     ps.train(model, SPARSE, steps=2, run="first", servers=3, **settings)
     ps.train(model, SPARSE, steps=2, start="first", run="second", servers=2, **settings)
     continued = ps.train(model, SPARSE, steps=4, start="first", run="second", servers=1, **settings)

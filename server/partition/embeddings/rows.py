@@ -73,6 +73,8 @@ class EmbeddingTable:
         self._rows = GrowingColumn(dtype, (table.dim,))
         self._state_type = type(optimizer.init(0, dtype))
         self._state = [GrowingColumn(dtype, (table.dim,)) for _ in self._state_type._fields]
+        #: Number of arrays in the optimizer's state.
+        self.state_arrays = len(self._state)
         #: The version of each row's last update; None if rows are never removed.
         self._touched: GrowingColumn | None = None
         self.change_limits(limits, 0)

@@ -61,6 +61,7 @@ class TableStore:
             assert optimizer is not None
             self._rows.append(EmbeddingTable(name, table, job.train.seed, self.dtype, optimizer, limits))
             self._rates.append(rate)
+        self._rules = [*job.optimizer.of_tables(tables).values()]
         self.memory = TableMemory()
         #: Pending gradients, by shard.
         self._held: dict[int, RowGradients] = {}
@@ -104,18 +105,20 @@ class TableStore:
         return self._parse_keys(payload, count)
 
     def parse_rows(
-        self, message: pb.PushRows | pb.Initial, payload: memoryview, received_rows: int, state_arrays: int = 0
+        self, message: pb.PushRows | pb.Initial, payload: memoryview, received_rows: int, has_state: bool = False
     ) -> TableRows | None:
         """Return the rows in a message that follows `received_rows` earlier ones; None if it is a duplicate.
 
-        Each row is followed by its values in `state_arrays` arrays of the optimizer's state.
+        With `has_state`, each row is followed by its values in all arrays of the state of its table's optimizer.
 
         Raises:
             TensorError: if the rows are out of sequence or invalid.
         """
         number = message.table
         count = message.count
-        dim = self._table(number).table.dim
+        rows = self._table(number)
+        dim = rows.table.dim
+        state_arrays = rows.state_arrays if has_state else 0
         if message.offset < received_rows:
             return None
         if message.offset > received_rows:
@@ -210,15 +213,17 @@ class TableStore:
         if self._summed is None:
             self.sum_up(headers)
         assert self._summed is not None
-        info, scale, staleness_factor = update_scalars(
-            self._job, self._total_steps, version, step, headers, earlier_updates, has_tables=True
-        )
         factor = 1.0 if norm is None else clip_factor(norm, self._job.optimizer.clip_norm)
-        for rows, rate, (keys, gradient) in zip(self._rows, self._rates, self._summed, strict=True):
+        for rows, rule, ratio, (keys, gradient) in zip(self._rows, self._rules, self._rates, self._summed, strict=True):
+            info, scale, staleness_factor = update_scalars(
+                self._job, self._total_steps, version, step, headers, earlier_updates, has_tables=True, rule=rule
+            )
             gradient *= scale * staleness_factor * weight
             if factor != 1.0:
                 gradient *= factor
-            rows.update(keys, gradient, info._replace(learning_rate=info.learning_rate * rate))
+            # The product would round a fixed rate, in a way that depends on the job's rate.
+            rate = rule.learning_rate if rule.record.has_fixed_rate else info.learning_rate * ratio
+            rows.update(keys, gradient, info._replace(learning_rate=rate))
         self._summed = None
 
     def memory_shortage(self) -> str:

@@ -10,7 +10,9 @@ from typing import NamedTuple
 from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.server.partition.optimizers.optimizer import Array, Optimizer, State, StepInfo, slice_state
 from paramserver.wire.job.optimizer_section import OptimizerSection, TensorGroup
+from paramserver.wire.job.parameter_checks import check_dense_groups
 from paramserver.wire.tensors import kernels
+from paramserver.wire.tensors.embeddings import PLACEHOLDER
 from paramserver.wire.tensors.layout import Layout
 
 
@@ -47,10 +49,8 @@ def optimizer_of(
         return make_optimizer(section, fuse), 1.0
     if group.average:
         return None, 1.0
-    if group.weight_decay is not None:
-        section = section.model_copy(update={"weight_decay": group.weight_decay})
     rate = 1.0 if group.learning_rate is None else group.learning_rate / section.learning_rate
-    return make_optimizer(section, fuse), rate
+    return make_optimizer(section.of_group(group), fuse), rate
 
 
 def group_ranges_by_block(
@@ -60,8 +60,9 @@ def group_ranges_by_block(
     if not section.groups:
         return []
     ranges = []
-    groups = section.groups_of([tensor.name for tensor in layout.tensors])
-    for group, tensors in groupby(layout.tensors, lambda tensor: groups[tensor.name]):
+    groups = section.groups_of([tensor.name for tensor in layout.tensors if tensor.name != PLACEHOLDER])
+    check_dense_groups(groups)
+    for group, tensors in groupby(layout.tensors, lambda tensor: groups.get(tensor.name)):
         members = [*tensors]
         ranges.append((members[0].place.start, members[-1].place.stop, optimizer_of(section, group, fuse)))
     stops = [stop for _, stop, _ in ranges]

@@ -14,6 +14,7 @@ from paramserver.models.model import Model, Params, call, describe
 from paramserver.system.mapped_files import release_pages
 from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.tensors.embeddings import (
+    PLACEHOLDER,
     Keys,
     Table,
     TableRows,
@@ -25,9 +26,6 @@ from paramserver.wire.tensors.embeddings import (
 )
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.overwrites import guarded, unchanged
-
-#: The name of the placeholder tensor of a model that has only embedding tables.
-PLACEHOLDER = "without_tables"
 
 
 def declared_tables(model: Model, learns: bool = False) -> dict[str, Table]:

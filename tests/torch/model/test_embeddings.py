@@ -142,6 +142,35 @@ def test_a_module_of_embeddings_alone_continues_from_an_earlier_run(tmp_path: Pa
         np.testing.assert_allclose(found.theta[name], tensor.numpy(), rtol=1e-6)
 
 
+def test_adam_for_layers_with_adagrad_for_rows_matches_a_plain_loop() -> None:
+    ours, theirs, batches = module(), module(), []
+
+    def loss(output: Any, rows: Any) -> Any:
+        if torch.is_grad_enabled():
+            batches.append(rows)
+        return ((output - torch.from_numpy(VALUES)[rows]) ** 2).mean()
+
+    tables = ["user.weight", "word.weight", "bag.weight"]
+    groups = [{"tensors": tables, "name": "adagrad", "learning_rate": 0.1, "epsilon": 1e-6}]
+    how = SETTINGS | {"optimizer": "adam", "learning_rate": 0.01, "weight_decay": 0.1, "groups": groups}
+    ps.train(ours, (IDS, np.arange(600)), loss=loss, workers=0, shards=1, **how)
+    dense = dict(theirs.named_parameters())
+    adagrad = torch.optim.Adagrad([dense.pop(name) for name in tables], 0.1, eps=1e-6)
+    with torch.sparse.check_sparse_tensor_invariants():
+        plain_loop(theirs, batches, [adagrad, torch.optim.Adam(dense.values(), 0.01, weight_decay=0.1)])
+    for name, tensor in theirs.named_parameters():
+        torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=0, atol=1e-10)
+
+
+def test_an_optimizer_for_all_tensors_is_refused_only_if_some_are_dense() -> None:
+    how = SETTINGS | {"loss": LOSS, "workers": 0, "steps": 3}
+    groups = [{"tensors": ["*"], "name": "adagrad"}]
+    with pytest.raises(ps.RequestError, match=r"name = 'adagrad' matches the dense tensor 'norm\.weight'"):
+        ps.train(module(), (IDS, VALUES), groups=groups, **how)
+    in_group = ps.train(module(Factors), (IDS, VALUES), groups=groups, **how)
+    assert in_group.theta_sha256 == ps.train(module(Factors), (IDS, VALUES), optimizer="adagrad", **how).theta_sha256
+
+
 def test_embeddings_can_have_their_own_learning_rate() -> None:
     ours, theirs = module(Factors), module(Factors)
     groups = [{"tensors": ["item.*"], "learning_rate": 0.5}]

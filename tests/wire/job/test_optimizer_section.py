@@ -77,6 +77,40 @@ def test_lbfgs_refuses_options_that_prevent_an_exact_full_batch_loss(section: st
         Job.from_dict(tables)
 
 
+@pytest.mark.parametrize(
+    ("section", "group", "message"),
+    [
+        ({}, {"name": "lbfgs"}, "'optimizer.groups.0.name' is 'lbfgs'. Allowed: 'sgd', "),
+        ({}, {"name": "mine.py:Mine"}, "'optimizer.groups.0.name' is 'mine.py:Mine'. Allowed: 'sgd', "),
+        ({}, {"name": "adam", "beta1": 1}, "'optimizer.groups.0.beta1' is 1: input should be less than 1"),
+        ({}, {"name": "adagrad", "momentum": 0.5}, "momentum = 0.5 has no meaning for adagrad"),
+        ({}, {"name": "ftrl", "weight_decay": 0.5}, "weight_decay = 0.5 has no meaning for ftrl"),
+        ({}, {"name": "sgd", "schedule": "cosine"}, "unknown key 'optimizer.groups.0.schedule'"),
+        ({}, {"name": "adam", "eps": 0.1}, "did you mean 'epsilon'? Allowed: average, beta1, beta2, epsilon, "),
+        ({}, {"name": "sgd", "average": True}, "average = true has no name"),
+        ({"momentum": 0.9}, {"momentum": 0.5}, "momentum needs name"),
+        ({"schedule": "cosine"}, {"name": "ftrl"}, "'cosine' with warmup_steps = 0 has no meaning for ftrl"),
+        ({"warmup_steps": 3}, {"name": "ftrl"}, "warmup_steps = 3 has no meaning for ftrl"),
+        ({"name": "ftrl"}, {"learning_rate": 0.5}, "groups cannot be combined with ftrl"),
+        ({"name": "mine.py:Mine"}, {"name": "sgd"}, "groups cannot be combined with mine.py:Mine"),
+    ],
+)
+def test_the_optimizer_of_a_group_is_checked(section: dict[str, Any], group: dict[str, Any], message: str) -> None:
+    assert message in refusal(**section, groups=[{"tensors": ["t"], **group}])
+
+
+def test_a_group_with_an_optimizer_has_its_defaults_and_inherits_nothing() -> None:
+    groups = [{"tensors": ["a"], "name": "adamw"}, {"tensors": ["b"], "name": "adagrad"}]
+    keys = {"name": "adam", "learning_rate": 0.5, "beta1": 0.5, "epsilon": 0.5, "weight_decay": 0.5, "groups": groups}
+    section = OptimizerSection.model_validate(keys)
+    for copy in (section.model_dump(), section.non_defaults()):
+        assert OptimizerSection.model_validate(copy).of_tables("abc") == {
+            "a": OptimizerSection(name="adamw", learning_rate=0.001, weight_decay=0.01),
+            "b": OptimizerSection(name="adagrad", learning_rate=0.01),
+            "c": section,
+        }
+
+
 def test_an_unknown_key_of_a_group_is_explained_without_a_job() -> None:
     with pytest.raises(ValidationError) as caught:
         TensorGroup.model_validate({"tensors": ["*"], "rate": 0.1})

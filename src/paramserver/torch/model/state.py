@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from paramserver.models.embeddings import PLACEHOLDER, with_stored_tables
+from paramserver.models.embeddings import with_stored_tables
 from paramserver.models.model import Params
 from paramserver.system.mapped_files import BLOCK_BYTES, row_blocks
 from paramserver.torch.model.embeddings.passes import read_rows
@@ -19,7 +19,7 @@ from paramserver.torch.model.embeddings.weights import SparseWeight, copy_withou
 from paramserver.torch.model.layers import without_compiler
 from paramserver.torch.model.objective import as_numpy
 from paramserver.wire.errors import ModelError
-from paramserver.wire.tensors.embeddings import tensor_names, versions_name
+from paramserver.wire.tensors.embeddings import PLACEHOLDER, tensor_names, versions_name
 
 #: A buffer of batch normalisation that only counts the steps.
 STEP_COUNTER_NAME = "num_batches_tracked"

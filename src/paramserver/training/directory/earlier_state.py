@@ -6,7 +6,7 @@ so tensors are matched by name, and rows by key. The worker that sends the first
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -14,7 +14,6 @@ from pathlib import Path
 import numpy as np
 
 from paramserver.models.built_in import BUILT_IN
-from paramserver.models.embeddings import PLACEHOLDER
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import method_loader
 from paramserver.models.model import Model
@@ -28,10 +27,11 @@ from paramserver.tabular.warm_start import START_FILE
 from paramserver.training.directory.start_run import read_last_snapshot, start_run
 from paramserver.wire.errors import RequestError, StateError
 from paramserver.wire.job.methods import resolve
+from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.statistics.notes import START_NOTE_PREFIX
-from paramserver.wire.tensors.embeddings import Table, TableRows, without_tables
+from paramserver.wire.tensors.embeddings import PLACEHOLDER, Table, TableRows, without_tables
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.partitions import partition_of
 from paramserver.worker.exchange.initial import EarlierState
@@ -55,12 +55,13 @@ def _read_state(job: Job, access: Access, tables: Mapping[str, Table], theta: Ma
     if not isinstance(name, str) or isinstance(access.objects.get(name), dict) or Path(name).name == START_FILE:
         # Arrays are only initial values.
         return EarlierState()
-    has_state = job.optimizer.name != "sgd" or job.optimizer.momentum > 0
+    rules = job.optimizer.of_tables(tables)
+    has_state = any(rule.name != "sgd" or rule.momentum > 0 for rule in (job.optimizer, *rules.values()))
     if (run := start_run(job, access)) is None:
         loses_state = has_state and not job.optimizer.uses_line_search
         return EarlierState(_NOT_CARRIED.format("only a run directory has it") if loses_state else "")
     earlier, _ = read_description(run)
-    reason = _why_method_differs(job, earlier, name)
+    reason = _why_method_differs(job, earlier, tables, name)
     # A model that learns example by example has its state in θ.
     if not reason and not has_state and not any(table.memory for table in tables.values()):
         reason = "sgd without momentum has none"
@@ -77,21 +78,26 @@ def _read_state(job: Job, access: Access, tables: Mapping[str, Table], theta: Ma
             reason = str(error) if needs_state else reason
     dense = without_tables(theta, tables)
     if needs_state and not reason:
-        reason = _why_state_is_missing(_initial_state(job, access, parts[0]), parts[0], tables, dense, name)
+        reason = _why_state_is_missing(job, _initial_state(job, access, parts[0]), parts[0], tables, dense, name)
+        # The server expects a state only after at least one update.
+        if not reason and not parts[0].earlier_updates + version:
+            reason = f"{name} has made no update"
     note = _NOT_CARRIED.format(reason) if reason else _CARRIED.format(name)
     if not parts:
         return EarlierState(note)
-    initial = {} if reason else _initial_state(job, access, parts[0])
     add_state = {
-        table: partial(_with_state, job, initial, version, [part.tables[table] for part in parts])
+        table: partial(
+            _with_state, job, None if reason else rules[table], version, [part.tables[table] for part in parts]
+        )
         for table in tables.keys() & parts[0].tables.keys()
     }
     if reason:
         return EarlierState(note, tables=add_state)
+    initial = _initial_state(job, access, parts[0])
     return EarlierState(note, _dense_state(job, initial, parts, dense), parts[0].earlier_updates + version, add_state)
 
 
-def _why_method_differs(job: Job, earlier: Job, name: str) -> str:
+def _why_method_differs(job: Job, earlier: Job, tables: Collection[str], name: str) -> str:
     """Return why the state of an earlier job would mean something else in this one; empty if it means the same."""
     if job.optimizer.uses_line_search:
         return "the state of lbfgs applies only to the earlier data"
@@ -99,30 +105,40 @@ def _why_method_differs(job: Job, earlier: Job, name: str) -> str:
         return f"{name} was trained with privacy, so its state mostly reflects the noise"
     if job.task.use != earlier.task.use and (job.task.use in BUILT_IN or earlier.task.use in BUILT_IN):
         return f"{name} has trained another model, {earlier.task.name}"
-    before = _method_of(earlier)
-    for key, value in _method_of(job).items():
+    before = _method_of(earlier, tables)
+    for key, value in _method_of(job, tables).items():
         if value != before[key]:
             return f"{name} was trained with another {key}: {before[key]}, not {value}"
     return ""
 
 
-def _method_of(job: Job) -> dict[str, str]:
+def _method_of(job: Job, tables: Collection[str]) -> dict[str, str]:
     """Return the settings that decide which arrays the optimizer has, and in which units it gets its gradients."""
-    # Ignore the file name, because a custom optimizer's file differs between runs.
-    optimizer = job.optimizer.name.rpartition(":")[2]
     return {
-        "optimizer": f"{optimizer} with momentum" if job.optimizer.momentum else optimizer,
+        "optimizer": _describe(job.optimizer),
+        **{f"optimizer for {table}": _describe(rule) for table, rule in job.optimizer.of_tables(tables).items()},
         "local_update": job.train.local_update,
         "reduce": job.train.reduce,
         "standardize_label": str(job.data.standardize_label).lower(),
     }
 
 
+def _describe(rule: OptimizerSection) -> str:
+    # Ignore the file name, because a custom optimizer's file differs between runs.
+    name = rule.name.rpartition(":")[2]
+    return f"{name} with momentum" if rule.momentum else name
+
+
+def _first_values(job: Job, rule: OptimizerSection) -> dict[str, float]:
+    """Return the first value of each array of a built-in optimizer's state, in the optimizer's order."""
+    state = make_optimizer(rule, False).init(1, job.train.dtype)
+    return {name: float(values[0]) for name, values in state._asdict().items()}
+
+
 def _initial_state(job: Job, access: Access, stored: Parameters) -> dict[str, float]:
-    """Return the first value of each array of the optimizer's state, in the optimizer's order."""
+    """Return the `_first_values` for the dense tensors, whose optimizer may be the user's class."""
     if not is_custom(job.optimizer.name):
-        state = make_optimizer(job.optimizer, False).init(1, job.train.dtype)
-        return {name: float(values[0]) for name, values in state._asdict().items()}
+        return _first_values(job, job.optimizer)
     names = [*stored.optimizer_state]
     # Only the server is sure to have the class. It refuses a state with other names.
     with suppress(RequestError):
@@ -131,7 +147,12 @@ def _initial_state(job: Job, access: Access, stored: Parameters) -> dict[str, fl
 
 
 def _why_state_is_missing(
-    initial: Mapping[str, float], stored: Parameters, tables: Mapping[str, Table], dense: Mapping[str, Array], name: str
+    job: Job,
+    initial: Mapping[str, float],
+    stored: Parameters,
+    tables: Mapping[str, Table],
+    dense: Mapping[str, Array],
+    name: str,
 ) -> str:
     """Return why a snapshot lacks the state of some tensor or table; empty if it has all of it.
 
@@ -146,9 +167,11 @@ def _why_state_is_missing(
         fits = shape is not None and shape[1:] == values.shape[1:] and shape[:1] <= values.shape[:1]
         if not fits and tensor != PLACEHOLDER:
             return f"{name} did not train {tensor} as a dense tensor of this shape"
-    for table, declared in tables.items():
-        if table not in stored.tables or stored.tables[table].table.dim != declared.dim:
+    for table, rule in job.optimizer.of_tables(tables).items():
+        if table not in stored.tables or stored.tables[table].table.dim != tables[table].dim:
             return f"{name} did not train {table} as an embedding table of this width"
+        if stored.tables[table].state.keys() != _first_values(job, rule).keys():
+            return f"the optimizer of {table} in {name} had other arrays"
     return ""
 
 
@@ -166,23 +189,24 @@ def _dense_state(
                 flat[: stored[tensor].size] = stored[tensor].ravel()
             state[name][tensor] = flat
     for tensor, values in dense.items():
-        _align(job, values.ravel(), [arrays[tensor] for arrays in state.values()])
+        _align(job, job.optimizer, values.ravel(), [arrays[tensor] for arrays in state.values()])
     return state
 
 
 def _with_state(
-    job: Job, initial: Mapping[str, float], version: int, parts: Sequence[Contents], block: TableRows
+    job: Job, rule: OptimizerSection | None, version: int, parts: Sequence[Contents], block: TableRows
 ) -> TableRows:
     """Return some rows of θ with their state and their ages; see `EarlierState.tables`.
 
     A row that was removed after validation chose θ gets the initial state, and keeps the version that θ has for it.
 
     Args:
-        initial: see `_initial_state`; empty if only the ages are carried.
+        rule: the optimizer of the table; None if only the ages are carried.
         version: that of the snapshot.
         parts: the rows of each server in the snapshot.
     """
     keys, rows, versions = block
+    initial = {} if rule is None else _first_values(job, rule)
     state = [np.full_like(rows, first_value) for first_value in initial.values()]
     if versions is not None:
         versions = versions.copy()
@@ -201,15 +225,16 @@ def _with_state(
             versions[wanted] = part.touched[places]
         for column in part.columns.values():
             release_pages(column)
-    _align(job, rows, state)
+    if rule is not None:
+        _align(job, rule, rows, state)
     return TableRows(keys, np.hstack([rows, *state]), None if versions is None else versions - version)
 
 
-def _align(job: Job, theta: Array, arrays: Sequence[Array]) -> None:
+def _align(job: Job, rule: OptimizerSection, theta: Array, arrays: Sequence[Array]) -> None:
     """Change a state that determines θ, so that it gives this θ. See `Optimizer.align`."""
-    if not arrays or is_custom(job.optimizer.name):
+    if not arrays or is_custom(rule.name):
         return
-    optimizer = make_optimizer(job.optimizer, False)
+    optimizer = make_optimizer(rule, False)
     if optimizer.align is not None:
         state = type(optimizer.init(0, job.train.dtype))(*arrays)
-        optimizer.align(theta.astype(job.train.dtype, copy=False), state, job.optimizer.learning_rate)
+        optimizer.align(theta.astype(job.train.dtype, copy=False), state, rule.learning_rate)

@@ -96,7 +96,7 @@ def _read_snapshots(run: Path, access: Access) -> list[Snapshot]:
 
 
 def _fit_together(snapshots: Sequence[Snapshot]) -> bool:
-    """Return whether the snapshots make up one θ, with the same arrays of state for all its tensors and tables."""
+    """Return whether the snapshots make up one θ, with the same arrays of state on all servers."""
     parts = [each.parameters for each in snapshots if each.parameters is not None]
     first = parts[0]
     layouts = partition_layouts(first.layout.whole, snapshots[0].job)
@@ -112,7 +112,7 @@ def _is_like(part: Parameters, first: Parameters) -> bool:
     return (
         _shapes(part.optimizer_state) == dict.fromkeys(names, (part.layout.size,))
         and part.tables.keys() == first.tables.keys()
-        and all(_has_columns(part.tables[name], table.table.dim, names) for name, table in first.tables.items())
+        and all(_has_columns(part.tables[name], table.table.dim, table.state) for name, table in first.tables.items())
     )
 
 

@@ -13,7 +13,7 @@ from fnmatch import translate
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Self
 
 import numpy as np
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.section import OR_CUSTOM, Section
@@ -104,8 +104,10 @@ SCHEDULE_OPTIONS = {"decay_steps": "step", "decay_rate": "step", "final_learning
 
 if TYPE_CHECKING:
     OptimizerName = str
+    TableOptimizerName = str
 else:
     OptimizerName = Literal[*OPTIMIZERS]
+    TableOptimizerName = Literal[*(name for name, record in OPTIMIZERS.items() if record.rates is not None)]
 
 
 def record_of(name: Any) -> OptimizerRecord:
@@ -155,10 +157,17 @@ def _checked_points(value: Any) -> list[tuple[int, float]]:
 
 
 class TensorGroup(Section):
-    """Settings for some of the tensors; the others use the section's settings."""
+    """Settings for some of the tensors; the others use the section's settings.
+
+    A group with a `name` also has the options of that optimizer, which `OptimizerSection` declares and checks.
+    """
+
+    model_config = ConfigDict(extra="allow")
 
     #: Names of tensors and tables, in which `*` stands for any characters.
     tensors: list[str] = Field(min_length=1, fail_fast=True)
+    #: Another optimizer, only for tables. It inherits neither the section's learning rate nor its options.
+    name: TableOptimizerName | None = None
     #: The section's whole schedule, including `final_learning_rate`, is scaled to this rate.
     learning_rate: float | None = Field(default=None, gt=0)
     weight_decay: float | None = Field(default=None, ge=0)
@@ -166,6 +175,27 @@ class TensorGroup(Section):
     #: as the running statistics of a batch normalisation. Their gradient is the old value minus the new one.
     #: Outside `sync`, see `Job.pushed_as_values`.
     average: bool = False
+
+    @model_validator(mode="before")
+    @classmethod
+    def _fill_in_options(cls, keys: Any) -> Any:
+        if not isinstance(keys, dict):
+            return keys
+        for key in (key for key in keys if key not in cls.model_fields):
+            if key not in OptimizerSection.options():
+                raise ValidationError.from_exception_data(
+                    cls.__name__, [{"type": "extra_forbidden", "loc": (str(key),), "input": keys}]
+                )
+            if keys.get("name") is None:
+                raise ValueError(f"{key} needs name: only a group of tables with its own optimizer has this option")
+        if record_of(keys.get("name")).rates is None:
+            # Either there is no name, or its field refuses it.
+            return keys
+        if keys.get("average") is True:
+            raise ValueError("average = true has no name: the tensors are not optimised")
+        own = {key: value for key, value in keys.items() if key not in ("tensors", "average") and value is not None}
+        fill_in_optimizer(own)
+        return keys | OptimizerSection.model_validate(own).model_dump(exclude_unset=True)
 
     @model_validator(mode="after")
     def _average_alone(self) -> Self:
@@ -270,16 +300,18 @@ class OptimizerSection(SettingsSection):
                 f"final_learning_rate = {self.final_learning_rate} is above"
                 f" learning_rate = {self.learning_rate}: the learning rate can only decrease"
             )
-        if self.record.has_fixed_rate and (self.schedule != "constant" or self.warmup_steps):
-            raise ValueError(
-                f"schedule = {self.schedule!r} with warmup_steps = {self.warmup_steps} has no meaning for"
-                f" {self.name}: its state holds terms of all steps at one learning rate; use 'constant' and 0"
-            )
+        for name in (self.name, *(group.name for group in self.groups)):
+            if record_of(name).has_fixed_rate and (self.schedule != "constant" or self.warmup_steps):
+                raise ValueError(
+                    f"schedule = {self.schedule!r} with warmup_steps = {self.warmup_steps} has no meaning for"
+                    f" {name}: its state holds terms of all steps at one learning rate; use 'constant' and 0"
+                )
         for key in ("learning_rate", "schedule", "warmup_steps", "clip_norm"):
             value = getattr(self, key)
             if self.uses_line_search and value != self.default_of(key):
                 raise ValueError(f"{key} = {value} has no meaning for {self.name}, which finds the length of its steps")
-        if self.groups and (self.record.has_fixed_rate or self.record.rates is None):
+        shares_optimizer = any(group.name is None for group in self.groups)
+        if (shares_optimizer and self.record.has_fixed_rate) or (self.groups and self.record.rates is None):
             # The client adds the group for these statistics.
             averages = any(group.average for group in self.groups)
             example = ", such as that for the running statistics of a batch normalisation," if averages else ""
@@ -300,6 +332,18 @@ class OptimizerSection(SettingsSection):
         """Return the group of each tensor, which is the first that matches; None if none does."""
         groups = [*self.groups, None]
         return {name: groups[number] for name, number in self.match_groups(tensors).group_numbers.items()}
+
+    def of_group(self, group: TensorGroup | None) -> OptimizerSection:
+        """Return the update rule of a group, with its options. The schedule and clipping are always this section's."""
+        if group is not None and group.name is not None:
+            return self.model_validate(group.model_dump(exclude={"tensors", "average"}, exclude_none=True))
+        if group is not None and group.weight_decay is not None:
+            return self.model_copy(update={"weight_decay": group.weight_decay})
+        return self
+
+    def of_tables(self, tables: Collection[str]) -> dict[str, OptimizerSection]:
+        """Return the update rule of each table, which decides the arrays of its state. See `of_group`."""
+        return {name: self.of_group(group) for name, group in self.groups_of(tables).items()}
 
     def match_groups(self, tensors: Collection[str]) -> GroupMatches:
         """Match the patterns of all groups against the names of tensors.

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from paramserver.wire.errors import JobError
-from paramserver.wire.job.optimizer_section import OptimizerSection
+from paramserver.wire.job.optimizer_section import OptimizerSection, TensorGroup
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import check_job, tensor_names
 
@@ -17,12 +17,23 @@ def check_settings(job: Job, tensors: Collection[str], tables: Collection[str]) 
     """Check that a job's settings suit its dense tensors and its tables, which are given by name.
 
     Raises:
-        JobError: if tables do not support a setting, a pattern matches nothing, or no tensor uses a group.
+        JobError: if tables do not support a setting, a pattern matches nothing, or a group does not suit its tensors.
     """
     if tables:
         check_job(job, tables)
     if job.optimizer.groups:
         _check_groups(job.optimizer, [*tensors, *tables], tables)
+        check_dense_groups(job.optimizer.groups_of(tensors))
+
+
+def check_dense_groups(groups: Mapping[str, TensorGroup | None]) -> None:
+    """Raise `JobError` if the group of a dense tensor names an optimizer. All dense tensors share one state."""
+    for tensor, group in groups.items():
+        if group is not None and group.name is not None:
+            raise JobError(
+                f"optimizer.groups: the group with name = {group.name!r} matches the dense tensor {tensor!r}, but only "
+                "embedding tables can have their own optimizer. Match only tables, such as embeddings with sparse=True"
+            )
 
 
 def _check_groups(optimizer: OptimizerSection, names: Sequence[str], tables: Collection[str]) -> None:

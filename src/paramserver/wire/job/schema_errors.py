@@ -9,6 +9,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from paramserver.wire.errors import did_you_mean
+from paramserver.wire.job.optimizer_section import record_of
 
 #: What to do with a class or arrays that exist only in a Python session.
 NAME_A_CLASS = "save the class in a file, such as model.py, and name it as 'model.py:Name'"
@@ -72,6 +73,9 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
             # Do not suggest the keys that the client fills in.
             filled_in = "project", "script", "program", "online"
             allowed = [name for name in _keys_at(path[:-1], job) if name not in filled_in]
+            if path[:2] == ["optimizer", "groups"]:
+                # The input is the whole group, which also has the options of its optimizer.
+                allowed = [*{*allowed, *record_of(value.get("name")).options}]
             # Check whether the key is in the wrong section, since our hints name keys without their section.
             sections = [name for name in _sections(job) if len(path) <= 2 and path[-1] in _keys_at([name], job)]
             if sections:

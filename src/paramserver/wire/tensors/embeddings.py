@@ -28,6 +28,9 @@ from paramserver.wire.tensors.tensor_file import TensorSpec, view_tensors
 Keys = NDArray[np.int64]
 Words = NDArray[np.uint64]
 
+#: The name of the placeholder tensor of a model that has only embedding tables.
+PLACEHOLDER = "without_tables"
+
 #: Limits for tables from peers.
 MAX_TABLES = 1024
 #: The widest row and its key fit in a chunk of 1 MiB.

@@ -16,10 +16,12 @@ from paramserver.server.partition.store import Store
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.wire.errors import JobError, TensorError
 from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import Table, initial_rows
 from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.tensors.partitions import partition_of
+from tests.support.oracles.scalar_optimizers import CASES, SCALAR
 
 TABLE = Table(3, 0.5)
 KEYS = np.arange(-10, 20)
@@ -72,6 +74,41 @@ def test_a_table_whose_rows_are_all_pushed_has_the_bits_of_a_dense_tensor(
         assert norm is None or norm > job.optimizer.clip_norm
         tables.apply(version, version, headers, norm)
     np.testing.assert_array_equal(read(tables), dense.layout.views(dense.theta)["t"])
+
+
+@pytest.mark.parametrize("section", ["adam", "ftrl"])
+@pytest.mark.parametrize("case", CASES)
+def test_a_table_with_its_own_optimizer_follows_the_formula_with_delays_and_a_changed_rate(
+    case: str, section: str
+) -> None:
+    own = {"learning_rate": 0.3, "weight_decay": 0.0} | CASES[case]
+    is_scheduled = "ftrl" not in (case, section)
+    job = make_job(
+        train={"mode": "async", "staleness_scaling": True, "dtype": "float64"},
+        optimizer={"name": section, "warmup_steps": 4 * is_scheduled, "groups": [{"tensors": ["t"], **own}]},
+    )
+    tables = TableStore(job, {"t": TABLE}, total_steps=9)
+    first = read(tables)[0, 0].item()
+    gradients, rates = [], []
+    for version, gradient in enumerate(np.random.default_rng(0).normal(0, 3, 8).tolist(), start=1):
+        if version == 3:
+            tables.change_settings(job.with_changes({"learning_rate": 7.0}), version)
+        delay = (version - 1) % 3
+        tables.hold(0, {0: (KEYS[:1], np.full((1, 3), gradient))})
+        tables.apply(version, version, [header(0, 1, version - 1 - delay)])
+        rate = own["learning_rate"] * (min(1, version / 4) if is_scheduled else 1)
+        gradients.append(gradient / (1 + delay) if case == "ftrl" else gradient)
+        rates.append(rate if case == "ftrl" else rate / (1 + delay))
+    numbers = [range(1, 9)] if own["name"].startswith("adam") else []
+    expected = SCALAR[own["name"]](first, OptimizerSection(**own), gradients, rates, *numbers)
+    assert expected not in (0, first)
+    assert read(tables)[0, 0] == pytest.approx(expected, rel=1e-12)
+
+
+def test_the_server_refuses_a_group_with_an_optimizer_for_a_dense_tensor() -> None:
+    job = make_job(optimizer={"groups": [{"tensors": ["*"], "name": "adam"}]})
+    with pytest.raises(JobError, match="matches the dense tensor 'w'"):
+        Store(job, BUILT_IN, Layout([("w", (1,))], "float32"), [np.zeros(1, np.float32)], total_steps=9)
 
 
 @given(st.lists(st.sets(st.integers(0, 30), min_size=1), max_size=5), st.integers(0, 99))
