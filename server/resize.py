@@ -8,7 +8,7 @@ from pathlib import Path
 
 from paramserver.server.follower.command_runner import CommandRunner
 from paramserver.server.jobs.durability.recovery import newest_common_version, read_version
-from paramserver.server.storage.run_state import replace_state
+from paramserver.server.storage.run_state import read_name, replace_state
 from paramserver.server.storage.snapshot import check_partition
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.files import folders_of, stored_partitions
@@ -42,7 +42,8 @@ def resize(state: Path, partitions: int, load: Loader) -> None:
                 f"{state} cannot be repartitioned, because part of its newest snapshot is damaged or missing; "
                 f"nothing was deleted. Restore that file, or first continue the run with {before} servers"
             )
-        replace_state(state, repartition(snapshots, partitions, state.parent) if snapshots else [])
+        divided = repartition(snapshots, partitions, state.parent) if snapshots else []
+        replace_state(state, divided, read_name(directories[0]))
 
 
 def check_parts(state: Path) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
+from paramserver.server.storage.job_records import JobRecord, JobRecords
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.files import (
     folders_of,
@@ -17,12 +18,14 @@ from paramserver.snapshots.files import (
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.system.disk import sync_folder
 from paramserver.wire.errors import StateError
+from paramserver.wire.security.named_keys import ROOT
 
 
-def replace_state(state: Path, snapshots: Sequence[Snapshot]) -> None:
+def replace_state(state: Path, snapshots: Sequence[Snapshot], name: str = "") -> None:
     """Replace everything in the folder with one snapshot for each server, of which there may now be more or fewer.
 
     If the process is killed meanwhile, `repair_state` leaves either all of the old state or all of the new.
+    For `name`, see `write_name`.
 
     Raises:
         StateError: if the snapshots cannot be written. The old state stays.
@@ -34,6 +37,8 @@ def replace_state(state: Path, snapshots: Sequence[Snapshot]) -> None:
         for folder, snapshot in zip(folders_of(new, len(snapshots)), snapshots, strict=True):
             with closing(StateDirectory(folder)) as directory:
                 directory.begin(snapshot)
+                if snapshot is snapshots[0]:
+                    write_name(directory, snapshot, name)
         state.rename(old)
         new.rename(state)
     except OSError as error:
@@ -41,6 +46,19 @@ def replace_state(state: Path, snapshots: Sequence[Snapshot]) -> None:
     finally:
         with suppress(OSError):
             repair_state(state)
+
+
+def write_name(directory: StateDirectory, snapshot: Snapshot, name: str) -> None:
+    """Save the name of a program's job with the coordinator's snapshot, which lacks it. Ranks find their job by it."""
+    if name and snapshot.job.program is not None:
+        record = JobRecord(job_id=snapshot.job_id, name=name, key=ROOT, model=snapshot.job.task.use)
+        JobRecords(directory).write([record])
+
+
+def read_name(directory: StateDirectory) -> str:
+    """Return the name of the last job in the coordinator's state directory; empty if it is not known."""
+    records = JobRecords(directory).read()
+    return records[-1].name if records else ""
 
 
 def repair_state(state: Path) -> None:

@@ -16,7 +16,7 @@ import grpc
 from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.retry import stream_replies
 from paramserver.client.connection.status import Status
-from paramserver.server.storage.run_state import replace_state
+from paramserver.server.storage.run_state import replace_state, write_name
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_reader import remove_segments
@@ -114,13 +114,17 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
                     self._copy_if_due()
                     self._wait()
         finally:
-            self._is_cancelled = True
-            if self._thread is not None:
-                # Cancel from a daemon thread with a timeout, so that the client can always exit. A signal may have
-                # interrupted gRPC while it held a lock that the copy needs.
-                cancelling = threading.Thread(target=self._cancel, name="cancel-copy", daemon=True)
-                cancelling.start()
-                cancelling.join(CANCEL_TIMEOUT_S)
+            self.cancel()
+
+    def cancel(self) -> None:
+        """Cancel the copy that is in progress."""
+        self._is_cancelled = True
+        if self._thread is not None:
+            # Cancel from a daemon thread with a timeout, so that the client can always exit. A signal may have
+            # interrupted gRPC while it held a lock that the copy needs.
+            cancelling = threading.Thread(target=self._cancel, name="cancel-copy", daemon=True)
+            cancelling.start()
+            cancelling.join(CANCEL_TIMEOUT_S)
 
     def update(self, status: Status) -> None:
         """Begin a copy if one is due; never waits.
@@ -150,9 +154,12 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
         """
         status = self._status
         has_state = status.state in ("done", "stopped") or (status.state == "failed" and bool(status.table_rows))
-        if not has_state or not status.version:
-            return
-        if (status.version, status.state) == self._last_copied_state:
+        if has_state:
+            self.copy_now(status)
+
+    def copy_now(self, status: Status) -> None:
+        """Copy the job's current state, whatever the budget allows, and log a failure. No copy may be in progress."""
+        if not status.version or (status.version, status.state) == self._last_copied_state:
             return
         self._is_cancelled = False
         error = self._copy(status)
@@ -209,7 +216,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
                 if reply.key != status.key:
                     raise JobLost(f"another key has taken the id {status.job_id}")
                 receiver.add(reply.chunk)
-            _save(self._state, receiver.finish())
+            _save(self._state, receiver.finish(), status.name)
         except Exception as failure:
             self._last_copied_state = (0, "")
             return from_rpc_error(failure, self._client.address) if isinstance(failure, grpc.RpcError) else failure
@@ -224,7 +231,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
             log.warning("%s", message)
 
 
-def _save(state: Path, snapshots: list[Snapshot]) -> None:
+def _save(state: Path, snapshots: list[Snapshot], name: str) -> None:
     """Write the snapshots of all servers, unless the directory has a later state of the job."""
     partitions = stored_partitions(state) if state.exists() else len(snapshots)
     with ExitStack() as stack:
@@ -237,8 +244,9 @@ def _save(state: Path, snapshots: list[Snapshot]) -> None:
         if stored is not None and stored.job_id == new.job_id and stored.finished_steps > new.finished_steps:
             return
         if partitions != len(snapshots):
-            replace_state(state, snapshots)
+            replace_state(state, snapshots, name)
             return
+        write_name(directories[0], new, name)
         common = None if stored is None or len(snapshots) == 1 else stored.version
         # Write the coordinator's snapshot last, so that the other parts exist whenever it does.
         for directory, snapshot in reversed(list(zip(directories, snapshots, strict=True))):
