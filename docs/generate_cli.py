@@ -16,7 +16,7 @@ _MARK = "<!-- commands -->\n"
 
 #: A later release may change or remove these commands, and these options of the others. See docs/stability.md.
 PROVISIONAL_COMMANDS = {"demo", "plan", "check", "dashboard", "logs", "backup", "restore"}
-PROVISIONAL_OPTIONS = {"launch": ["--shards", "--continue-from", "--hang-limit"], "train": ["--dashboard"]}
+PROVISIONAL_OPTIONS = {"launch": ["--shards", "--continue-from", "--hang-limit", "--servers"], "train": ["--dashboard"]}
 
 
 def cli_page() -> str:

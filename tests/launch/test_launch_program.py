@@ -407,6 +407,12 @@ def test_the_command_says_why_a_program_has_ended_early(tmp_path: Path, code: st
 
 
 @pytest.mark.long
+def test_servers_are_only_for_programs(tmp_path: Path) -> None:
+    refused = launch(tmp_path, COUNTING, "--servers", "2")
+    assert (refused.returncode, refused.stderr) == (2, "error: --servers needs --program\n")
+
+
+@pytest.mark.long
 def test_a_forgotten_option_is_named_and_costs_no_state(tmp_path: Path) -> None:
     assert launch(tmp_path, COUNTING, "--program").returncode == 0
     assert "Add --program" in launch(tmp_path, COUNTING, "--processes", "1").stderr

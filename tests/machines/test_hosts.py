@@ -17,6 +17,7 @@ import paramserver as ps
 from benchmarks.machines import Machine, Network, Process
 from paramserver.snapshots.files import stored_jobs
 from tests.support.processes.cluster import until
+from tests.support.workloads import launched_table
 from tests.support.workloads.launched_regression import PROGRAM, held_processes, plain_loop, saved_bits
 
 SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
@@ -88,6 +89,7 @@ with main_first():
     (signs / host).write_text(run.digest().hex())
 """,
     "fit.py": PROGRAM,
+    "table.py": launched_table.PROGRAM,
     "own_data.py": """
 import paramserver as ps
 
@@ -338,6 +340,35 @@ def test_a_program_has_the_bits_of_numpy_on_three_hosts_after_kills(machines: li
     assert "rank 1 was killed by signal 9; it is restarted" in log.read_text()
     for number in range(3):
         assert f"rank {number} of 3 has {plain_loop(3).hex()}" in log.read_text()
+    assert commands(machines) == []
+
+
+@pytest.mark.parametrize(("option", "servers"), [("--server-per-machine", 3), ("--servers=4", 4)])
+def test_a_program_with_servers_on_hosts_continues_after_ctrl_c_and_a_lost_connection(
+    machines: list[Machine], tmp_path: Path, option: str, servers: int
+) -> None:
+    signs, log = tmp_path / "signs", tmp_path / "launch.log"
+    for step in (10, 20):
+        (signs / f"hold-{step}").touch()
+    words = "--program", option, "--hosts", "localhost,machine1,machine2", "--run", "run", "table.py", str(signs)
+    launcher = launch(machines, *words)
+    until(lambda: len(held_processes(signs, 10)) == 3, "step 10", DEADLINE_S)
+    launcher.send_signal(signal.SIGINT)
+    assert launcher.wait(DEADLINE_S) == 130, log.read_text()
+    assert commands(machines) == []
+    (signs / "hold-10").unlink()
+
+    launcher = launch(machines, *words)
+    until(lambda: len(held_processes(signs, 20)) == 3, "step 20", DEADLINE_S)
+    (ssh,) = (each for each in machines[0].processes() if "BatchMode" in each.command and "machine2" in each.command)
+    os.kill(ssh.pid, signal.SIGKILL)
+    until(lambda: "the servers start again" in log.read_text(), "new servers", DEADLINE_S)
+    (signs / "hold-20").unlink()
+
+    assert launcher.wait(DEADLINE_S) == 0, log.read_text()
+    assert launched_table.saved_theta(tmp_path / "project/run")[1] == launched_table.plain_loop()
+    assert launched_table.last_lines(servers) <= set(log.read_text().splitlines())
+    assert "step 9\n" not in log.read_text()
     assert commands(machines) == []
 
 

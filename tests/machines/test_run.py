@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -14,6 +15,8 @@ from benchmarks.machines import Machine, Network, Process
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.wire.security.keys import FILE_VARIABLE, KEY_VARIABLE, RUN_VARIABLE, new_key
 from tests.support.processes.cluster import DEADLINE_S, until
+from tests.support.workloads import launched_table
+from tests.support.workloads.launched_regression import held_processes
 
 #: Slow while the file exists, so that the job cannot end before a machine is lost.
 MODEL = """
@@ -41,14 +44,23 @@ def write_job(folder: Path) -> str:
     return ps.train(ps.Job.from_toml(folder / "job.toml"), workers=0).theta_sha256
 
 
-def start(folder: Path, machines: Sequence[Machine], run: str, env: Mapping[str, str]) -> list[Process]:
+def start(
+    folder: Path,
+    machines: Sequence[Machine],
+    run: str,
+    env: Mapping[str, str],
+    words: Sequence[str] = ("job.toml",),
+    first_rank: int = 0,
+) -> list[Process]:
     """Start a rank on each machine. `run` may contain `{name}`, the name of the machine."""
     ranks = []
-    for rank, machine in enumerate(machines):
-        arguments = "launch", "--run", run.format(name=machine.name), "--server-per-machine", "job.toml"
+    for rank, machine in enumerate(machines[first_rank:], first_rank):
+        arguments = "launch", "--run", run.format(name=machine.name), "--server-per-machine", *words
         own = {**env, "RANK": str(rank), "WORLD_SIZE": str(len(machines))}
         with (folder / f"rank-{rank}.log").open("w") as log:
-            ranks.append(machine.start([sys.executable, "-m", "paramserver.cli", *arguments], own, stderr=log))
+            ranks.append(
+                machine.start([sys.executable, "-m", "paramserver.cli", *arguments], own, stdout=log, stderr=log)
+            )
     return ranks
 
 
@@ -78,6 +90,47 @@ def test_without_a_shared_disk_the_same_command_continues_after_a_machine_is_los
         machine.boot()
     assert outcome(tmp_path, start(tmp_path, machines, "run-{name}", env), "run-machine0") == (undisturbed, 2)
     assert "continuing the run in run-machine0 at step" in (tmp_path / "rank-0.log").read_text()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)  # three launches on three machines
+@pytest.mark.parametrize("run", ["run", "run-{name}"], ids=["shared disk", "own disks"])
+def test_a_program_with_a_server_on_each_machine_survives_sigterm_and_a_reboot(
+    network: Network, tmp_path: Path, run: str
+) -> None:
+    (tmp_path / "fit.py").write_text(launched_table.PROGRAM)
+    machines = [network.add() for _ in range(3)]
+    env = {RUN_VARIABLE: new_key(), "MASTER_ADDR": machines[0].name}
+    words = "--program", "fit.py", str(tmp_path)
+    result = tmp_path / run.format(name="machine0")
+
+    def output() -> list[str]:
+        return [line for file in sorted(tmp_path.glob("rank-*.log")) for line in file.read_text().splitlines()]
+
+    for step in (10, 20):
+        (tmp_path / f"hold-{step}").touch()
+    ranks = start(tmp_path, machines, run, env, words)
+    until(lambda: len(held_processes(tmp_path, 10)) == 3, "step 10")
+    for rank in ranks:
+        rank.send_signal(signal.SIGTERM)
+    assert [rank.wait(DEADLINE_S) for rank in ranks] == [143] * 3, output()
+    assert launched_table.saved_theta(result) == (10, launched_table.plain_loop(10)), output()
+    (tmp_path / "hold-10").unlink()
+
+    ranks = start(tmp_path, machines, run, env, words)
+    until(lambda: len(held_processes(tmp_path, 20)) == 3, "step 20")
+    machines[2].kill()
+    machines[2].boot()
+    ranks[2:] = start(tmp_path, machines, run, env, words, first_rank=2)
+    until(lambda: any("the servers start again" in line for line in output()), "new servers")
+    (tmp_path / "hold-20").unlink()
+    assert [rank.wait(DEADLINE_S) for rank in ranks] == [0] * 3, output()
+    assert launched_table.saved_theta(result)[1] == launched_table.plain_loop()
+    assert "step 9" not in output()
+
+    assert [rank.wait(DEADLINE_S) for rank in start(tmp_path, machines, run, env, words)] == [0] * 3, output()
+    assert launched_table.last_lines(servers=3) <= set(output())
+    assert not any(line.startswith("step ") for line in output())
 
 
 @pytest.mark.long

@@ -76,8 +76,11 @@ def launch(
         float, _option("S", "Scripts: restart a process that hangs this long.", "1800, in a loop")
     ] = 0,
     module: Annotated[bool, typer.Option("-m", "--module", help="FILE is a module, as with python -m.")] = False,
+    servers: Annotated[
+        int, typer.Option(min=1, max=MAX_PROCESSES, metavar="N", help="Programs: servers that share the parameters.")
+    ] = 1,
     server_per_machine: Annotated[
-        bool, typer.Option("--server-per-machine", help="Job files: divide the parameters over all machines.")
+        bool, typer.Option("--server-per-machine", help="Job files, programs: run a server on every machine.")
     ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Job files: print the result as JSON.")] = False,
     insecure: Annotated[bool, typer.Option("--insecure", help="Turn off encryption and the key.")] = False,
@@ -103,18 +106,19 @@ def launch(
         "--continue-from": continue_from,
         "--hang-limit": hang_limit,
     }
-    job_file_options = {"--server-per-machine": server_per_machine, "--json": as_json}
     if is_job_file and arguments:
         raise RequestError(f"a job file takes no arguments, but {arguments[0]!r} follows it: options come before it")
     if is_job_file:
         _refuse(script_options | {"--program": program}, "is not for a job file")
     elif program:
-        _refuse(script_options | job_file_options | {"--threads": False}, "is not for a program")
+        _refuse(script_options | {"--json": as_json, "--threads": False}, "is not for a program")
         _refuse({"--processes auto": processes == "auto"}, "is not for a program: give the number of ranks")
         _refuse({"--server": server}, "is not for a program: for a running server, start each rank with `python`")
     else:
-        _refuse(job_file_options, "is not for a script")
-    _refuse({"--diverged-ok": diverged_ok and not program}, "needs --program")
+        _refuse({"--server-per-machine": server_per_machine, "--json": as_json}, "is not for a script")
+    if not program:
+        _refuse({"--diverged-ok": diverged_ok, "--servers": servers > 1}, "needs --program")
+    _refuse({"--servers": servers > 1 and server_per_machine}, "excludes --server-per-machine")
     if server:
         _refuse({"--listen": listen, "--hosts": hosts, "--server-per-machine": server_per_machine}, "excludes --server")
         if processes and is_job_file:
@@ -142,7 +146,8 @@ def launch(
     elif not run:
         # Every rank skips the same directories of other versions, whenever it starts.
         folder = next(numbered_folders(folder))
-    plan = Launch(folder, group, machines, listen, _parse_processes(processes), restarts, server_per_machine, name)
+    count = _parse_processes(processes)
+    plan = Launch(folder, group, machines, listen, count, restarts, server_per_machine, name, servers=servers)
     if is_job_file and server:
         train(Path(file), server=server, run=folder, name=name, detach=detach, as_json=as_json)
     elif is_job_file:

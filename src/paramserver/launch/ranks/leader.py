@@ -84,7 +84,7 @@ class Leader:
         self.needs_all_ranks = False
         #: The address at which this machine reaches the server; empty until `start`.
         self.address = ""
-        #: The servers' state folder, relative to the run directory. Used only if `shares_disk`.
+        #: The servers' state folder, relative to the run directory. Without `shares_disk`, it has the client's copy.
         self.state = Path("state")
         #: The number of servers.
         self.partitions = 1
@@ -115,12 +115,12 @@ class Leader:
         others = [os.environ.get("MASTER_ADDR", ""), *own_hosts()] if host != local_host(host) else []
         return [join_address(each, port) for each in (*others, local_host(host)) if each]
 
-    def divide(self, machine: str, timeout_s: float) -> None:
-        """Wait for the ranks, and plan a server on each of their machines. `machine` names the leader's."""
+    def divide(self, machine: str, timeout_s: float, servers: int | None = None) -> None:
+        """Wait for the ranks, and plan `servers` servers, by default one per machine. `machine` is the leader's."""
         self._wait_for_ranks(timeout_s)
         self._machine = machine
         self._disk = ensure_disk_id(self._folder)
-        followers = plan_followers(self.roster.members().values(), machine)
+        followers = plan_followers(self.roster.members().values(), machine, None if servers is None else servers - 1)
         self.partitions = 1 + len(followers)
         self.shares_disk = all(each.disk == self._disk for each in followers)
 
@@ -146,7 +146,7 @@ class Leader:
         # Servers find their state again only on the same disks in the same order. Otherwise they start empty, and get
         # the client's copy of the snapshot.
         disks = hashlib.sha256(repr([self._disk, *(each.disk for each in followers)]).encode()).hexdigest()[:16]
-        root = self.state if self.shares_disk else Path(SERVERS_FOLDER, disks)
+        root = self.state if self.shares_disk else Path(SERVERS_FOLDER, disks, self.state.parent)
         coordinator_folder, *follower_folders = folders_of(root, self.partitions)
         follower_states = [str(folder) if self._has_state else "" for folder in follower_folders]
         peers = self.roster.start_followers(followers, follower_states, self.check_ranks)
@@ -241,10 +241,11 @@ class Leader:
             self.restart()
 
     def restart(self) -> None:
-        """Stop all servers, and start them again."""
+        """Stop all servers, and start them again. A program then waits for another `open_for_program`."""
         self.stop_server(waits_for_save=False)
         self.start(self._has_state, self._is_for_one_job)
-        self.roster.open(split_address(self.address)[1], self._shards)
+        if not self.needs_all_ranks:
+            self.roster.open(split_address(self.address)[1], self._shards)
 
     def check_ranks(self) -> None:
         """Run the additional `checks`, which keep this machine's rank and the hosts running."""

@@ -31,7 +31,7 @@ from paramserver.system.supervisor import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.wire.errors import JobFailed, RunInUse
 from paramserver.wire.limits import FINAL_SAVE_TIMEOUT_S
 from paramserver.wire.tensors.partitions import Place
-from paramserver.wire.transport.address import join_address, split_address
+from paramserver.wire.transport.address import is_loopback, join_address, split_address
 from paramserver.wire.transport.interfaces import any_host
 
 #: The folder for the state directories of servers, if the ranks do not share the run directory.
@@ -93,6 +93,7 @@ class Rank:
         world_size: the number of ranks; 0 if it is unknown.
         restarts: maximum number of restarts of each process.
         program: the processes that this rank runs instead of a worker.
+        is_on_one_machine: whether no other machine has to reach this rank's servers.
     """
 
     def __init__(
@@ -104,6 +105,7 @@ class Rank:
         world_size: int,
         restarts: int = MAX_RESTARTS,
         program: ProgramProcesses | None = None,
+        is_on_one_machine: bool = False,
     ) -> None:
         self._member = member if program is None else member.model_copy(update={"program": program.program.id})
         self._program = program
@@ -111,6 +113,7 @@ class Rank:
         self._folder = folder
         self._logs = folder / "logs"
         self._base = base
+        self._is_on_one_machine = is_on_one_machine
         self._slowdown = min(max(world_size / _MANY_RANKS, 1), 10)
         self._restarts = restarts
         self._supervisor = Supervisor(self._logs / f"supervisor-{member.rank}.log", restarts)
@@ -118,7 +121,7 @@ class Rank:
         self._workers: list[LocalProcess] = []
         #: The plan or the attempt, the server addresses and the key with which the worker or the program was started.
         self._started_with: object = None
-        self._followers = ServerGroup(self._logs, base, self._supervisor)
+        self._followers = ServerGroup(self._logs, base if program is None else None, self._supervisor)
         #: The last answer; None before the first.
         self.answer: Answer | None = None
         self._answered_at = time.monotonic()
@@ -221,25 +224,32 @@ class Rank:
             self._update_followers(answer)
             self._update_worker(answer)
         else:
+            # The program comes first: it must have stopped before `_update_followers` confirms a new attempt.
             self._update_program(answer, self._program)
+            self._update_followers(answer)
 
     def _update_program(self, answer: Answer, program: ProgramProcesses) -> None:
         role = answer.role
-        server = join_address(answer.coordinator, role.port)
-        if (role.attempt, server, answer.key) != self._started_with:
-            self._started_with = role.attempt, server, answer.key
+        servers = _server_addresses(answer)
+        if (role.attempt, servers, answer.key) != self._started_with:
+            self._started_with = role.attempt, servers, answer.key
             program.stop()
             program.exits.clear()
             if role.port:
-                program.start(server, answer.key)
+                program.start(servers, answer.key)
         program.check()
-        self._member = self._member.model_copy(update={"attempt": role.attempt, "exits": dict(program.exits)})
+        self._member = self._member.model_copy(update={"exits": dict(program.exits)})
 
     def _update_followers(self, answer: Answer) -> None:
         role = answer.role
+        is_answered = self.silent_s < RANK_TIMEOUT_S
+        if role.is_stopping and is_answered:
+            # Leave the followers running, because the coordinator needs them for its last snapshot.
+            self._member = self._member.model_copy(update={"attempt": role.attempt})
+            return
         # Stop the followers if the leader is unreachable, because their state directories may be reassigned to other
         # ranks.
-        wanted = role.followers if self.silent_s < RANK_TIMEOUT_S else {}
+        wanted = role.followers if is_answered else {}
         if role.attempt != self._member.attempt or wanted.keys() != self._member.followers.keys():
             self._followers.stop(waits_for_save=False)
             addresses = {number: self._start_follower(number, state, answer) for number, state in wanted.items()}
@@ -249,14 +259,14 @@ class Rank:
     def _start_follower(self, partition: int, state: str, answer: Answer) -> str:
         name = f"server-{partition}"
         place = Place(partition, answer.role.partitions)
-        listen = join_address(any_host(), 0)
+        listen = join_address(answer.host if self._is_on_one_machine else any_host(), 0)
         folder = self._folder / state if state else None
         follower = self._followers.start(name, answer.key, listen, folder, place)
         return join_address(answer.host, split_address(follower.wait_for_address())[1])
 
     def _update_worker(self, answer: Answer) -> None:
         role = answer.role
-        servers = ",".join([join_address(answer.coordinator, role.port), *role.peers])
+        servers = _server_addresses(answer)
         if role.port and (role.worker, servers, answer.key) != self._started_with:
             stop_processes(self._workers)
             self._started_with = role.worker, servers, answer.key
@@ -277,3 +287,12 @@ class Rank:
         if plan.gpus:
             environment["CUDA_VISIBLE_DEVICES"] = ",".join(plan.gpus)
         return LocalProcess(name, self._logs, "paramserver.worker", *options, key=key, environment=environment)
+
+
+def _server_addresses(answer: Answer) -> str:
+    """Return the addresses at which a rank reaches all servers, the coordinator first."""
+    addresses = [join_address(answer.coordinator, answer.role.port)]
+    for peer in answer.role.peers:
+        # A follower on the coordinator's machine reports a loopback address, which other machines cannot use.
+        addresses.append(join_address(answer.coordinator, split_address(peer)[1]) if is_loopback(peer) else peer)
+    return ",".join(addresses)

@@ -82,7 +82,10 @@ class Roster:
         return self._workers
 
     def begin(self, check: Callable[[], None], timeout_s: float = math.inf) -> None:
-        """Begin an attempt, and wait until the ranks have stopped their followers or program. `check` may raise."""
+        """Begin an attempt, and wait until the ranks have stopped their followers and program. `check` may raise.
+
+        After `announce_stop`, the followers keep running.
+        """
         with self._lock:
             self._common_role = Role(attempt=os.urandom(8).hex(), is_stopping=self.is_stopping)
             self._followers = {}
@@ -115,6 +118,11 @@ class Roster:
             self._shards = shards
             self._workers = None
             self._update(port=port)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether `open` was called during this attempt."""
+        return bool(self._common_role.port)
 
     def check(self) -> None:
         """Check that the followers are still where the coordinator expects them.

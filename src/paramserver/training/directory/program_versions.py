@@ -4,8 +4,9 @@ runs/fit/
     theta.npz, theta.safetensors    a copy of the latest result
     programs/
         latest                      the id of the version that has this result
-        3fa9c2d1e0b7/               the state directory of one version
+        3fa9c2d1e0b7/               one version
             last-run                was last modified while this version ran
+            state/                  the state of its servers; see `snapshots.files`
             result/                 theta.npz, theta.safetensors and result.json
 """
 
@@ -22,7 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from paramserver.server.storage.wal_reader import reach, segments
-from paramserver.snapshots.files import snapshot_files, stored_jobs, tag_of
+from paramserver.snapshots.files import folders_of, snapshot_files, stored_jobs, stored_partitions, tag_of
 from paramserver.snapshots.newest import read_newest
 from paramserver.snapshots.snapshot import read_metadata
 from paramserver.system.disk import sync_folder
@@ -32,6 +33,7 @@ from paramserver.training.directory.files import (
     DENSE_THETA_FILE,
     PROGRAMS_FOLDER,
     RESULT_FILE,
+    STATE_FOLDER,
     read_text,
     result_entry,
     wrap_disk_errors,
@@ -56,14 +58,19 @@ class ProgramVersion(NamedTuple):
     id: str
 
     @property
-    def state(self) -> Path:
-        """The state directory of its server."""
+    def folder(self) -> Path:
+        """The folder with all its files."""
         return self.run / PROGRAMS_FOLDER / self.id
+
+    @property
+    def state(self) -> Path:
+        """The state of its servers. Another number of servers replaces this folder."""
+        return self.folder / STATE_FOLDER
 
     @property
     def result(self) -> Path:
         """The folder of its result, which no other version overwrites."""
-        return self.state / "result"
+        return self.folder / "result"
 
     @property
     def status(self) -> str:
@@ -89,7 +96,7 @@ class ProgramVersion(NamedTuple):
     def last_run_at(self) -> float:
         """When it last ran, in seconds since 1970 by the clock of the disk; 0 if it never has."""
         with suppress(OSError):
-            return (self.state / _LAST_RUN_FILE).stat().st_mtime
+            return (self.folder / _LAST_RUN_FILE).stat().st_mtime
         return 0.0
 
     @property
@@ -103,11 +110,12 @@ class ProgramVersion(NamedTuple):
         if not self.state.exists():
             return False
         try:
-            if (newest := read_newest(self.state)) is not None and newest.version:
+            coordinator = folders_of(self.state, stored_partitions(self.state))[0]
+            if (newest := read_newest(coordinator)) is not None and newest.version:
                 return True
-            for file in snapshot_files(self.state):
+            for file in snapshot_files(coordinator):
                 engine = read_metadata(file)["engine"]
-                if (engine and engine["version"]) or reach(0, segments(self.state, tag_of(file))):
+                if (engine and engine["version"]) or reach(0, segments(coordinator, tag_of(file))):
                     return True
         except (OSError, StateError):
             return True
@@ -119,11 +127,11 @@ class ProgramVersion(NamedTuple):
         return max((steps for _, steps in stored_jobs(self.state)), default=0)
 
     def note_running(self, at: float | None = None) -> None:
-        """Set `last_run_at`, by default to now. Start the server first: it refuses a new folder that is not empty."""
+        """Set `last_run_at`, by default to now."""
         with suppress(OSError):
-            (self.state / _LAST_RUN_FILE).touch()
+            (self.folder / _LAST_RUN_FILE).touch()
             if at is not None:
-                os.utime(self.state / _LAST_RUN_FILE, (at, at))
+                os.utime(self.folder / _LAST_RUN_FILE, (at, at))
 
     def prefers_result_to(self, status: str, theta_version: int) -> bool:
         """Return whether its result must stay, rather than give way to a θ with this status and version."""
@@ -180,7 +188,7 @@ def delete_old_versions(current: ProgramVersion, code: str) -> None:
         if version in trained:
             log.warning(
                 "deleting the old run in %s, because only the last %d versions of a program are kept",
-                version.state,
+                version.folder,
                 KEPT_VERSIONS,
             )
-        shutil.rmtree(version.state, ignore_errors=True)
+        shutil.rmtree(version.folder, ignore_errors=True)

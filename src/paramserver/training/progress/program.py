@@ -6,6 +6,7 @@ import logging
 import time
 
 from paramserver.client.connection.internal import InternalClient
+from paramserver.client.connection.status import Status
 from paramserver.client.progress.terminal import LineSchedule, progress_line
 from paramserver.client.progress.view import View
 
@@ -25,16 +26,17 @@ class ProgressLog:
         self._schedule = LineSchedule()
         self._polled_at = time.monotonic()
 
-    def poll(self) -> None:
-        """Log a line if one is due. Call this often."""
+    def poll(self) -> Status | None:
+        """Log a line if one is due, and return the status if a new one was fetched. Call this often."""
         if time.monotonic() < self._polled_at + _POLL_INTERVAL_S:
-            return
+            return None
         status = self._client.status_if_answering(_TIMEOUT_S)
         self._polled_at = time.monotonic()
         # Ranks may take long to load their data, which must not count towards the speed.
         if status is None or status.state != "train" or not (status.version and status.workers):
-            return
+            return status
         self._view = self._view.after(status)
         if self._schedule.is_due(self._view):
             self._schedule.record(self._view)
             log.warning("%s", progress_line(self._view))
+        return status

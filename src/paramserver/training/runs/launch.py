@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from paramserver.client.project import with_project
-from paramserver.launch.local.processes import wait_until
+from paramserver.launch.local.processes import START_TIMEOUT_S, wait_until
 from paramserver.launch.ranks.environment import Group
 from paramserver.launch.ranks.leader import Leader
 from paramserver.launch.ranks.program import Program, ProgramProcesses, show_output
@@ -55,6 +55,9 @@ _LAUNCH_FILE = f"{LOGS_FOLDER}/launch.txt"
 #: Pause between two checks of the run directory. Hundreds of ranks may check it on the same disk.
 _POLL_INTERVAL_S = 1.0
 
+#: How long a new file on a network disk may take to become visible to other machines.
+_FILE_VISIBILITY_DELAY_S = 60.0
+
 
 class Launch(NamedTuple):
     """Where a run takes place. The fields are the options of the command."""
@@ -71,6 +74,8 @@ class Launch(NamedTuple):
     name: str = ""
     #: What the ranks run instead of workers, if the file is a program that pulls and pushes.
     program: Program | None = None
+    #: The number of servers, unless `server_per_machine` is set.
+    servers: int = 1
 
     @property
     def world_size(self) -> int:
@@ -82,6 +87,16 @@ class Launch(NamedTuple):
         """Whether the user has asked for a server to which other machines can be added."""
         return bool(self.listen) and not is_loopback(self.listen)
 
+    @property
+    def is_on_one_machine(self) -> bool:
+        """Whether all ranks are known to run on this machine."""
+        return (self.group or Group()).is_on_one_machine and not self.hosts
+
+    @property
+    def has_followers(self) -> bool:
+        """Whether the ranks may have to run servers."""
+        return self.server_per_machine or self.servers > 1
+
     def with_files(self, job: Job) -> Job:
         """Return the job with the project's files if machines without them may take part."""
         return with_project(job) if self.hosts or self.is_open else job
@@ -90,7 +105,7 @@ class Launch(NamedTuple):
         """Describe this process as a rank."""
         group = self.group or Group()
         with wrap_disk_errors(self.run):
-            folder = self.run if self.server_per_machine else None
+            folder = self.run if self.has_followers else None
             return describe(group.rank, self.processes, folder, group.launch_id)
 
     def new_rank(self, locate: Locate, base: Path, world_size: int) -> Rank:
@@ -100,7 +115,7 @@ class Launch(NamedTuple):
         if self.program is not None:
             show = partial(show_output, self.run / LOGS_FOLDER)
             program = ProgramProcesses(self.program, member.rank, self.restarts, show)
-        return Rank(member, locate, self.run, base, world_size, self.restarts, program)
+        return Rank(member, locate, self.run, base, world_size, self.restarts, program, self.is_on_one_machine)
 
     def key(self, job: Job) -> str:
         """Return the key of the run. The same command gets the same one, because other machines may wait for it."""
@@ -121,8 +136,7 @@ def lead_run(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
     run = launch.run
     # Check before the block below, which records every error in the directory.
     check_folder(run)
-    is_local = group.is_on_one_machine and not launch.hosts
-    listen = launch.listen or join_address("127.0.0.1" if is_local else any_host(), _port(group.server))
+    listen = launch.listen or join_address("127.0.0.1" if launch.is_on_one_machine else any_host(), _port(group.server))
     ranks = launch.world_size if launch.group or launch.hosts else 0
     server_base = None if job.is_script else base
     with Leader(run, launch.key(job), listen, server_base, ranks, launch.restarts, group.launch_id) as leader:
@@ -180,6 +194,25 @@ def invite_ranks(leader: Leader, launch: Launch, base: Path, has_rank: bool = Tr
         local_rank = launch.new_rank(lambda: (addresses[-1:], leader.key), base, 1)
         leader.checks.append(leader.stack.enter_context(local_rank).check)
         leader.remedy = _connection_advice(launch)
+
+
+def plan_servers(leader: Leader, launch: Launch) -> None:
+    """Decide which ranks run the followers, if there are any. Call `invite_ranks` first."""
+    if not launch.has_followers:
+        return
+    # A rank that comes late gets no server, so wait longer for those that depend on the disk.
+    needs_disk = launch.group is not None and not launch.group.server
+    timeout_s = START_TIMEOUT_S + _FILE_VISIBILITY_DELAY_S if needs_disk else START_TIMEOUT_S
+    leader.divide(launch.member().machine, timeout_s, None if launch.server_per_machine else launch.servers)
+
+
+def check_without_shared_disk(job: Job, run: Path) -> None:
+    """Refuse a job whose servers must keep their state in the run directory."""
+    if job.server.durability == "log" and job.train.mode != "sync":
+        raise RequestError(
+            f"server.durability is 'log', but the machines do not share {run}, so acknowledged gradients would be "
+            "lost with one: put it on a shared disk, or leave out --server-per-machine and --servers"
+        )
 
 
 def write_run_key(leader: Leader, run: Path) -> None:

@@ -1,4 +1,4 @@
-"""`paramserver launch --program`: a server, and one process for each rank of a program that pulls and pushes.
+"""`paramserver launch --program`: the servers, and one process for each rank of a program that pulls and pushes.
 
 The program creates its job itself. Each version of the program has its own state directory, so the server has one job.
 """
@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import json
 import logging
+import shutil
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +18,11 @@ from paramserver.client.project import with_project
 from paramserver.launch.local.processes import START_TIMEOUT_S, wait_until
 from paramserver.launch.ranks.leader import Leader
 from paramserver.launch.ranks.program import Program
+from paramserver.launch.ranks.rank import SERVERS_FOLDER
 from paramserver.launch.ranks.roles import Exit
 from paramserver.server.engine.placement.ranks import is_blocked
+from paramserver.server.resize import check_parts, resize
+from paramserver.server.storage.run_state import repair_state
 from paramserver.snapshots.files import stored_jobs
 from paramserver.system.new_files import make_private
 from paramserver.tabular.saved_model import JOB_FILE, THETA_FILE
@@ -29,11 +33,13 @@ from paramserver.training.directory.program_versions import ProgramVersion, dele
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import RunIdentity
 from paramserver.training.progress.program import ProgressLog
-from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run, record_attempt
+from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run, plan_servers, record_attempt
+from paramserver.training.runs.program_copy import ProgramCopy
 from paramserver.training.runs.program_result import UNFINISHED, export_from_server, export_from_snapshot
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError, ScriptFailed
 from paramserver.wire.job.file_names import list_names
 from paramserver.wire.job.identity import differences
+from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import warn_if_slow
 from paramserver.wire.security.printable import printable
@@ -77,27 +83,47 @@ def launch_program(launch: Launch, command: Job, on_start: Callable[[], None], d
         directory.identity = RunIdentity({}, {name: [value] for name, value in program.identity.items()}, {})
         result = stack.enter_context(record_attempt(directory, command))
         version = ProgramVersion(launch.run, program.id)
+        with wrap_disk_errors(launch.run):
+            make_private(version.folder)
+            repair_state(version.state)
         if version.can_continue:
             _warn_of_modified_files(version, command)
         elif before and before != program.identity:
             _announce_new_run(launch.run, differences(before, program.identity))
-        with wrap_disk_errors(launch.run):
-            make_private(version.state)
-        leader.state = version.state.relative_to(launch.run)
-        leader.needs_all_ranks = True
-        invite_ranks(leader, launch, command.folder)
-        leader.start()
+        _start_servers(launch, leader, version, command.folder)
         on_start()
         client = stack.enter_context(RunClient(leader.address, START_TIMEOUT_S, leader.check))
+        copy = stack.enter_context(closing(ProgramCopy(leader, client, launch.run)))
+        copy.restore()
         _continue_earlier_job(client, diverged_ok)
         # Delete only at the end: a rank that is restarted may load an old result again.
         code = "".join(read_text(command.folder / name) for name in command.versions)
         stack.callback(delete_old_versions, version, code)
-        _run_and_export(launch, leader, client, version, result)
+        _run_and_export(launch, leader, client, copy, version, result)
+
+
+def _start_servers(launch: Launch, leader: Leader, version: ProgramVersion, base: Path) -> None:
+    """Start the ranks of the launcher and the servers. Divide the saved state again if their number has changed."""
+    leader.state = version.state.relative_to(launch.run)
+    leader.needs_all_ranks = True
+    if launch.has_followers and not launch.group:
+        # Hosts delete their servers' state when they end, so the coordinator's part is of no use afterwards.
+        leader.stack.callback(shutil.rmtree, launch.run / SERVERS_FOLDER, ignore_errors=True)
+    invite_ranks(leader, launch, base)
+    plan_servers(leader, launch)
+    if leader.shares_disk:
+        check_parts(version.state)
+        resize(version.state, leader.partitions, load_nothing)
+    leader.start()
 
 
 def _run_and_export(
-    launch: Launch, leader: Leader, client: RunClient, version: ProgramVersion, result: dict[str, Any]
+    launch: Launch,
+    leader: Leader,
+    client: RunClient,
+    copy: ProgramCopy,
+    version: ProgramVersion,
+    result: dict[str, Any],
 ) -> None:
     """Run the program's processes, and add the entries of its θ to `result`, even if they are interrupted."""
     assert launch.program is not None
@@ -105,14 +131,17 @@ def _run_and_export(
     saved_steps = version.saved_steps
     leader.open_for_program()
     try:
-        _wait_for_exits(leader, client, launch.program, version)
+        _wait_for_exits(leader, client, copy, launch.program, version)
         version.note_running()
+        copy.finish()
         result |= export_from_server(client, version)
     except BaseException as error:
         is_interrupted = isinstance(error, KeyboardInterrupt)
         leader.roster.announce_stop()
         # Do not wait under another launcher: `mpirun` kills its tasks a second after it has interrupted them.
         leader.roster.begin(leader.check_ranks, 0 if launch.group else _STOP_TIMEOUT_S)
+        with suppress(ParamserverError):
+            copy.finish()
         result |= _save_and_export(leader, client, version, is_interrupted)
         # If no step was added, the next attempt has to warn of the same modified files.
         version.note_running(last_run_at if 0 < saved_steps == version.saved_steps else None)
@@ -186,13 +215,21 @@ def _continue_earlier_job(client: RunClient, diverged_ok: bool) -> None:
         log.warning("continuing the saved run. To start a new run instead, add --name NEW")
 
 
-def _wait_for_exits(leader: Leader, client: RunClient, program: Program, version: ProgramVersion) -> None:
+def _wait_for_exits(
+    leader: Leader, client: RunClient, copy: ProgramCopy, program: Program, version: ProgramVersion
+) -> None:
     exits: dict[int, Exit] = {}
     progress = ProgressLog(client)
     while len(exits) < program.workers:
         version.note_running()
         wait_until(lambda: False, leader.check, _POLL_INTERVAL_S)
-        progress.poll()
+        if not leader.roster.is_open:
+            # A server was lost with its machine. All servers have started again, and all ranks have to.
+            exits = {}
+            copy.restore()
+            leader.open_for_program()
+        if (status := progress.poll()) is not None:
+            copy.update(status)
         for rank, member in leader.roster.members().items():
             if member.program != program.id:
                 raise RequestError(

@@ -16,7 +16,14 @@ from paramserver.snapshots.repartition import check_partitionable, with_partitio
 from paramserver.training.client import RunClient
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
-from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run
+from paramserver.training.runs.launch import (
+    Launch,
+    check_without_shared_disk,
+    follow,
+    invite_ranks,
+    lead_run,
+    plan_servers,
+)
 from paramserver.training.runs.same_job import finished_result, is_finished, open_run
 from paramserver.training.runs.server_attempt import ServerAttempt
 from paramserver.training.settings.arguments import Arguments
@@ -24,9 +31,6 @@ from paramserver.training.settings.defaults import complete, log_method
 from paramserver.training.train_call import check_model, warn_of_idle_workers
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
-
-#: How long a new file on a network disk may take to become visible to other machines.
-_FILE_VISIBILITY_DELAY_S = 60.0
 
 
 def launch_job(
@@ -57,11 +61,7 @@ def launch_job(
         access = arguments.access
         check_model(job, access)
         warn_of_idle_workers(job, launch.world_size)
-        if launch.server_per_machine:
-            # A rank that comes late gets no server, so wait longer for those that depend on the disk.
-            needs_disk = launch.group is not None and not launch.group.server
-            timeout_s = START_TIMEOUT_S + _FILE_VISIBILITY_DELAY_S if needs_disk else START_TIMEOUT_S
-            leader.divide(launch.member().machine, timeout_s)
+        plan_servers(leader, launch)
         job = with_partitions(with_versions(job, access), leader.partitions).in_folder(base)
         attempt_class = TrainingAttempt if leader.shares_disk else ServerAttempt
         with attempt_class(launch.with_files(job), directory, access) as attempt, attempt.naming_full_disk():
@@ -87,11 +87,7 @@ def _prepare(attempt: TrainingAttempt, path: Path) -> None:
     if not isinstance(attempt, ServerAttempt):
         attempt.prepare(1)
         return
-    if attempt.sent.server.durability == "log" and attempt.sent.train.mode != "sync":
-        raise RequestError(
-            f"server.durability is 'log', but the machines do not share {path}, so acknowledged gradients would be "
-            "lost with one: put it on a shared disk, or leave out --server-per-machine"
-        )
+    check_without_shared_disk(attempt.sent, path)
     for state in (path / SERVERS_FOLDER).glob("*/"):
         attempt.adopt_state(state)
     attempt.begin(1)

@@ -70,7 +70,7 @@ def export_from_snapshot(version: ProgramVersion, is_interrupted: bool) -> dict[
     snapshots = newest_snapshots(version.state)
     if not snapshots or not snapshots[0].version:
         return {}
-    [snapshot] = snapshots
+    snapshot = snapshots[0]
     assert snapshot.engine is not None
     assert snapshot.parameters is not None
     status = "interrupted" if is_interrupted else "failed"
