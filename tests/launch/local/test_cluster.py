@@ -173,6 +173,16 @@ def test_a_server_that_fails_to_start_is_reported_with_its_last_output(
         LocalCluster(1, tmp_path, tmp_path).__enter__()
 
 
+def test_a_server_that_is_killed_before_it_listens_is_restarted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    (tmp_path / "sitecustomize.py").write_text("import os; os.remove(__file__); os.kill(os.getpid(), 9)")
+    with LocalCluster(0, tmp_path, servers=2) as cluster, Client(cluster.address) as client:
+        assert not client.status().job_id
+    assert "server-1 was killed by signal 9; it is restarted" in caplog.text
+
+
 def test_a_permanently_dead_worker_is_not_waited_for(tmp_path: Path) -> None:
     cluster = LocalCluster(2, tmp_path, tmp_path, restarts=0)
     alive, dead = (SimpleNamespace(name=str(alive), alive=alive, started_at=0.0) for alive in (True, False))

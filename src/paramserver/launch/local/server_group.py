@@ -73,7 +73,7 @@ class ServerGroup:
         if is_for_one_job:
             # Keep only a few past jobs: every edit of a script creates a new job, whose saved states may be large.
             options += ["--one-job", "--keep-jobs", str(KEPT_VERSIONS)]
-        server = ServerProcess(name, self._logs, module, options, key, listen, state)
+        server = ServerProcess(name, self._logs, module, options, key, listen, state, self._supervisor)
         self.processes[place.partition] = server
         return server
 
@@ -117,7 +117,15 @@ class ServerProcess(LocalProcess):
     """A server that writes its address to `LOGS/NAME.address`, and keeps its port if it is restarted."""
 
     def __init__(
-        self, name: str, logs: Path, module: str, options: Sequence[str], key: str, listen: str, state: Path | None
+        self,
+        name: str,
+        logs: Path,
+        module: str,
+        options: Sequence[str],
+        key: str,
+        listen: str,
+        state: Path | None,
+        supervisor: Supervisor,
     ) -> None:
         self.address_file = logs / f"{name}.address"
         self.address_file.unlink(missing_ok=True)
@@ -125,6 +133,7 @@ class ServerProcess(LocalProcess):
         self.listen = listen
         self.state = state
         self._key = key
+        self._supervisor = supervisor
         self._options = ("--address-file", str(self.address_file), *options)
         super().__init__(name, logs, module, "--listen", listen, *self._options, key=key)
 
@@ -134,7 +143,7 @@ class ServerProcess(LocalProcess):
         Raises:
             JobFailed: if it does not start.
         """
-        if not wait_until(lambda: self.address_file.exists() or not self.alive, timeout_s=START_TIMEOUT_S):
+        if not wait_until(lambda: self.address_file.exists() or not self._keep_starting(), timeout_s=START_TIMEOUT_S):
             raise JobFailed(f"{self.name} has not started within {START_TIMEOUT_S:g} s; see {self.address_file.parent}")
         if not self.address_file.exists():
             raise JobFailed(self.exit_report())
@@ -144,6 +153,11 @@ class ServerProcess(LocalProcess):
         self.listen = join_address(host, port)
         self.arguments = ("--listen", self.listen, *self._options)
         return join_address(local_host(host), port)
+
+    def _keep_starting(self) -> bool:
+        """Restart a server that was killed before it could listen. Return False if it has ended otherwise."""
+        is_killed = not self.alive and self.process.returncode < 0 and self.process.returncode != -signal.SIGTERM
+        return self._supervisor.keep_running(self) if is_killed else self.process.returncode is None
 
     def log_failed_save(self) -> None:
         """Log the last saved step if this server has ended without saving its state."""
