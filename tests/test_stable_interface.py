@@ -37,6 +37,7 @@ RECORD = Path(__file__).with_name("stable_interface.txt")
 
 #: Arguments and attributes of stable names that docs/stability.md calls provisional.
 PROVISIONAL_MEMBERS = {"dashboard", "privacy", "saved", "with_classes", "with_columns", "sends_files"}
+PROVISIONAL_MEMBERS |= {"fingerprint", "is_withdrawn", "Connection.checkpoint"}
 #: Users get these objects from paramserver, and never call their constructors.
 RETURNED_CLASSES = {"Connection", "Result", "TrainedModel", "Update"}
 STATUS_FIELDS = "job_id", "name", "state", "reason", "warnings", "step", "version", "loss"
@@ -55,6 +56,8 @@ def members(name: str, cls: type) -> Iterator[str]:
     for base in ours:
         names.update(re.findall(r"\bself\.(\w+)(?:: [^=\n]+)? = ", inspect.getsource(base)))
     for member in sorted(names - PROVISIONAL_MEMBERS):
+        if f"{cls.__name__}.{member}" in PROVISIONAL_MEMBERS:
+            continue
         if not member.startswith("_") or member in ("__enter__", "__exit__"):
             value = getattr(cls, member, None)
             is_method = inspect.isfunction(value) or inspect.ismethod(value)

@@ -273,8 +273,8 @@ def write_gradient(
 ) -> tuple[Gradient, dict[str, DistinctKeys]]:
     """Check the arguments of `push`, and copy them. The dense tensors go to `buffer`, multiplied by `samples`.
 
-    Keys that equal their table's `pulled_keys` are not sorted again. The tensors in `old_values` get their new values
-    instead of their changes, see `Job.pushed_as_values`.
+    Keys that equal their table's `pulled_keys` are not sorted again. For the tensors in `old_values`, this writes new
+    values instead of changes; see `Job.pushed_as_values`.
 
     Returns:
         The gradient, and the keys of its rows for every table.

@@ -135,6 +135,10 @@ class Calls:
         request.user = user_and_host()
         return bool(self._call(lambda: self._stub.StopProgram(request)).has_ended)
 
+    def checkpoint(self, job_id: str) -> int:
+        """Make the servers write a snapshot of a job, and return its version; raise as `Client.checkpoint`."""
+        return int(self._call(lambda: self._control.Snapshot(pb.SnapshotRequest(job_id=job_id))).version)
+
     def read(self, job: str, selection: pb.Selection) -> tuple[dict[str, Array], int]:
         """Return a part of θ, and its version."""
         request = pb.PullRequest(job_id=job, selection=selection)

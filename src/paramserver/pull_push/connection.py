@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Self, SupportsFloat
 
-import numpy as np
 from numpy.typing import ArrayLike
 
 from paramserver.pull_push import held_jobs
@@ -58,6 +57,9 @@ class Connection:
     Attributes:
         rank: this worker's rank. With `rank=None`, the rank whose step it is computing.
         workers: the number of ranks.
+        is_withdrawn: in mode sync, whether this step has pulled values of two versions of θ, because a server has
+            crashed. Its push does not count, so training is unaffected. Discard anything else that the step has
+            computed, such as a score.
     """
 
     def __init__(
@@ -72,6 +74,7 @@ class Connection:
     ) -> None:
         self.rank = rank
         self.workers = job.data.shards
+        self.is_withdrawn = False
         self._calls = calls
         self._job_id = job_id
         self._job = job
@@ -94,10 +97,13 @@ class Connection:
         #: The version of θ at the first pull of `_step`, which decides its staleness; None before that pull.
         self._pulled_version: int | None = None
         self._pushed_as_values = job.pushed_as_values(self._tensor_order)
-        #: Those tensors at the step's first pull. Later pulls repeat them, so that a change has only one old value.
+        #: The `_pushed_as_values` tensors at the step's first pull. Later pulls in the step return the same values,
+        #: so that each pushed change refers to a single old value.
         self._old_values: dict[str, Array] = {}
         #: Whether `_step` was lost during a pull, or the job was stopped. Its push is dropped.
         self._is_obsolete = False
+        #: In mode sync, the version of what was pulled since the last push; None if nothing was.
+        self._returned_version: int | None = None
         self._has_looped = self._has_finished = self._is_closed = False
         self._source.wait_until_joined()
         atexit.register(self._abort)
@@ -138,6 +144,7 @@ class Connection:
             self._old_values = {}
             yield number
         self._has_finished = True
+        self._forget_pulls()
 
     def _begin_loop(self) -> None:
         step = self._current_step()
@@ -168,6 +175,9 @@ class Connection:
 
         After `push`, this waits for the θ of the next step. After the loop, it returns the result.
 
+        In mode sync without backup workers, all pulls between two pushes return the same version of θ, unless a server
+        crashes. A pull then sets `is_withdrawn` within a step, and raises between steps. `checkpoint` prevents both.
+
         Args:
             rows: integer keys of any shape, by the name of their table. A step may pull rows any number of times.
 
@@ -179,10 +189,12 @@ class Connection:
         Raises:
             JobFailed: if the job fails, or the server has lost it.
             RequestError: if a table is unknown, or the keys are not integers.
+            RolledBack: between steps, if θ has gone back since the previous pull. You can catch this and pull again.
         """
         if rows is None:
             step = None if self._source.end is not None else self._step_with_current_theta()
-            theta = self._result()[0] if step is None else step.theta
+            theta, version = self._result() if step is None else (step.theta, step.version)
+            self._check_version(version, step)
             if step is not None and self._yielded_at is not None:
                 theta = theta | self._keep_old_values(step)
             return {name: theta[name].copy() for name in self._tensor_order}
@@ -192,6 +204,47 @@ class Connection:
         pulled = spread_rows(wanted, self._pull_rows(wanted))
         self._pulled_rows |= pulled
         return pulled
+
+    def _check_version(self, version: int, step: Step | None) -> None:
+        """Tell the program if it is about to get a different version of θ from the one that it last pulled."""
+        # `set` can add backup workers at any time, and θ then moves without this worker.
+        train = (self._job if step is None else step.job).train
+        if train.mode != "sync" or train.backup_workers:
+            return
+        earlier = self._returned_version
+        self._returned_version = version
+        if earlier in (None, version):
+            return
+        if self._yielded_at is None:
+            self._returned_version = None
+            raise RolledBack(
+                f"θ has changed from version {earlier} to {version} between two pulls, because a server has crashed, "
+                "so their values do not belong together. To validate or save safely, call server.checkpoint() first"
+            )
+        self.is_withdrawn = True
+
+    def _forget_pulls(self) -> None:
+        self._returned_version = None
+        self.is_withdrawn = False
+
+    def checkpoint(self) -> bool:
+        """Make the servers save θ now, and return False if a crash has already undone the θ that `pull` returns.
+
+        In mode sync without backup workers, True means that θ stays the same until this worker pushes, even if a
+        server crashes. Call this before you validate or save a model with tables. If no snapshot can be written,
+        because of the job's durability, the disk or the role of your key, this returns True but guarantees nothing.
+        """
+        step = self._current_step()
+        if step is None:
+            return not self.is_withdrawn
+        if self._is_obsolete:
+            return False
+        try:
+            return self._calls.checkpoint(self._job_id) >= step.version
+        except (NotReady, JobFailed):
+            return False
+        except RequestError:
+            return True
 
     def _keep_old_values(self, step: Step) -> dict[str, Array]:
         self._old_values = self._old_values or {name: step.theta[name].copy() for name in self._pushed_as_values}
@@ -221,22 +274,23 @@ class Connection:
 
     def _pull_rows(self, wanted: Mapping[str, DistinctKeys]) -> dict[str, Array]:
         keys = {name: wanted[name].keys if name in wanted else NO_KEYS for name in self._tables}
-        while (step := self._current_step()) is not None and not self._is_obsolete:
+        while (step := self._current_step()) is not None:
+            # The program must still finish an obsolete step, so it gets the rows of the step that follows.
+            if self._is_obsolete and (step := self._source.offered_step()) is None:
+                break
             if (rows := self._source.pull_rows(step, keys)) is not None:
+                self._check_version(step.version, step)
                 return rows
-            if self._yielded_at is None:
+            if self._is_obsolete:
+                self._source.next_step()
+            elif self._yielded_at is None:
                 self._step = None
             else:
                 self._replace_step(step, self._source.offered_step())
-        try:
-            rows, version = self._calls.read_rows(self._job_id, wanted)
-        except NotReady:
-            if step is None:
-                raise
-            # The job is restarting. Return zeros, since this step's gradient is dropped anyway.
-            return {name: np.zeros((keys[name].size, self._tables[name].dim), self._job.train.dtype) for name in wanted}
-        if step is None and version != self._result()[1]:
+        rows, version = self._calls.read_rows(self._job_id, wanted)
+        if version != self._result()[1]:
             raise JobFailed("the job has continued since this loop ended: get its current rows with ps.read")
+        self._check_version(version, None)
         return rows
 
     def push(self, gradient: Named | None, samples: int = 1, loss: SupportsFloat | None = None) -> None:
@@ -274,6 +328,7 @@ class Connection:
             self._step = None
             self._yielded_at = None
             self._is_obsolete = False
+            self._forget_pulls()
             return
         if gradient is not None:
             gradient = by_name("the gradient", gradient)
@@ -286,6 +341,7 @@ class Connection:
             except NotFinite as error:
                 raise NotFinite(f"{error}. {self._report_not_finite(step, error)}") from None
             self._step = self._yielded_at = None
+            self._forget_pulls()
             self._source.push(step, Push(copied, wanted, min(version, step.version), time.perf_counter() - yielded_at))
             if self._may_repeat and self._job.server.durability != "log":
                 return

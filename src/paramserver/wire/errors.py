@@ -12,7 +12,7 @@ ParamserverError
 │       └── UnreadableFile  a stored file that may be intact, but cannot be read now
 ├── JobFailed               the job ran and failed: exit status 1
 │   ├── JobLost             the server does not have the job
-│   ├── RolledBack          a server has lost updates, and the program cannot repeat its steps
+│   ├── RolledBack          a server has lost updates that the program relies on
 │   └── ScriptFailed        a launched process has failed
 ├── ProtocolError           a peer sent a message that breaks the protocol
 │   ├── TensorError         a tensor with a wrong shape, dtype, length or value
@@ -98,7 +98,7 @@ class JobLost(JobFailed):
 
 
 class RolledBack(JobFailed):
-    """θ has gone back to an earlier version, which ends a loop with `repeat=False`. The job waits for new workers."""
+    """θ has gone back to an earlier version. This ends a loop with `repeat=False`, or a read between two steps."""
 
 
 class ScriptFailed(JobFailed):

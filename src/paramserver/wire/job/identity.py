@@ -30,7 +30,7 @@ WRITTEN = "written"
 #: Placeholder for an entry that is missing from an identity.
 MISSING_VALUE = "none"
 
-#: Error messages do not print longer values, such as the points of a schedule.
+#: Error messages omit values longer than this, such as the points of a schedule.
 _MAX_PRINTED_CHARS = 500
 
 
@@ -97,6 +97,8 @@ def _arguments_of(job: Job, keys: Sequence[Key]) -> dict[str, str]:
         arguments[f"the shape of {name!r} in init"] = str(tuple(shape))
     for name, table in job.program.tables.items():
         arguments[f"table {name!r}"] = f"Table({table.dim}, {table.scale})"
+    for name, value in job.program.fingerprint.items():
+        arguments[f"{name} in the fingerprint" if name else "the fingerprint"] = value
     return arguments
 
 

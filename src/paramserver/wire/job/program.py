@@ -30,6 +30,7 @@ def program_job(
     has_ranks: bool,
     settings: Mapping[str, Any],
     servers: int = 1,
+    fingerprint: Mapping[str, str] | None = None,
 ) -> Job:
     """Return the job of a program.
 
@@ -38,6 +39,7 @@ def program_job(
         settings: keys of the job without their sections, such as `learning_rate`. Without `steps` and `updates`, there
             is no limit.
         servers: the number of servers whose addresses the workers have.
+        fingerprint: see `ProgramSection`.
 
     Raises:
         RequestError: if a setting is unknown, invalid or needs a model, or a name or shape is not allowed.
@@ -57,6 +59,7 @@ def program_job(
         "tensors": {name: list(shape) for name, shape in shapes.items()},
         "tables": {name: {"dim": table.dim, "scale": table.scale} for name, table in tables.items()},
         "has_ranks": has_ranks,
+        "fingerprint": dict(fingerprint or {}),
     }
     job = Job.from_dict(sections, origin="settings").with_all_set()
     check_parameters(job)

@@ -40,3 +40,5 @@ class ProgramSection(Section):
     tables: dict[str, TableShape]
     #: Whether each worker has a rank and its own data. Otherwise the workers are interchangeable.
     has_ranks: bool
+    #: Whatever else the program wants its workers to agree on, as text by name. The server only compares it.
+    fingerprint: dict[str, str] = Field(default_factory=dict)
