@@ -17,6 +17,7 @@ from paramserver.wire.errors import ProtocolError, TensorError
 from paramserver.wire.tensors.embeddings import (
     Table,
     TableRows,
+    initial_rows_metadata,
     load_tensors,
     read_keys,
     read_rows,
@@ -76,7 +77,7 @@ def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pul
     specs = {tensor.name: TensorSpec(layout.dtype, tensor.shape) for tensor in layout.tensors}
     for (name, table), size in zip(tables.items(), first.tables, strict=True):
         specs |= table_specs(name, size.total, table.dim, layout.dtype, size.has_versions)
-    header = make_header(specs)
+    header = make_header(specs, initial_rows_metadata(tables, first.seed) if first.is_program else None)
     if header.file_bytes > _MAX_FILE_BYTES:
         raise ProtocolError(f"the server announces {header.file_bytes:,} bytes of parameters")
     is_stored = path is not None and path.suffix == ".safetensors"

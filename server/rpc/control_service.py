@@ -326,7 +326,7 @@ class ControlService(rpc.ControlServiceServicer):
         """Take a snapshot now."""
         async with AbortOnError(context):
             self._jobs.current_job(self._authorized_job_id(context, self._id_of(request.job_id)))
-            saved = await self._jobs.persistence.save()
+            saved = await self._jobs.checkpoint()
             theta_sha256 = saved.theta_sha256
             if not theta_sha256 and self._jobs.place.partitions == 1:
                 # A snapshot with tables has no hash of θ, so compute one from the file.
@@ -369,6 +369,7 @@ async def stream_parameters(
             job_id=controller.job_id,
             key=controller.owner,
             is_program=controller.job.program is not None,
+            seed=controller.job.train.seed,
             dtype=dtype,
             version=captured.version,
             warnings=warnings_of(controller),

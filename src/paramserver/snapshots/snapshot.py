@@ -29,7 +29,7 @@ from paramserver.wire.errors import JobError, StateError, UnreadableFile
 from paramserver.wire.job.schema import Changed, Job
 from paramserver.wire.limits import MAX_READABLE_HEADER_BYTES
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.tensors.embeddings import Table
+from paramserver.wire.tensors.embeddings import Table, initial_rows_metadata
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
 from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.tensors.tensor_file import Header, file_pieces, make_header, view_tensors
@@ -331,4 +331,7 @@ def theta_of(snapshots: Sequence[Snapshot], best: bool, path: Path | None = None
     stored = [each.parameters for each in snapshots if each.parameters is not None]
     best = best and all(each.best is not None for each in stored)
     parts = [each.best if best and each.best else Frozen(0, each.theta, each.tables) for each in stored]
-    return whole_theta(stored[0].layout.whole, parts, path)
+    job = snapshots[0].job
+    tables = {name: contents.table for name, contents in stored[0].tables.items()}
+    metadata = None if job.program is None else initial_rows_metadata(tables, job.train.seed)
+    return whole_theta(stored[0].layout.whole, parts, path, metadata)

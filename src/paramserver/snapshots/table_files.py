@@ -23,9 +23,11 @@ _REPORT_INTERVAL_S = 1.0
 class TensorWriter:
     """Fills a safetensors file. The rows of each tensor arrive in order, but the tensors may alternate."""
 
-    def __init__(self, file: FileWriter, specs: Mapping[str, Array | TensorSpec]) -> None:
+    def __init__(
+        self, file: FileWriter, specs: Mapping[str, Array | TensorSpec], metadata: Mapping[str, str] | None = None
+    ) -> None:
         self._file = file
-        header = make_header(specs)
+        header = make_header(specs, metadata)
         file.write(header.data)
         #: Where the next rows of each tensor go.
         self._offsets = header.offsets
@@ -112,10 +114,12 @@ def merged_blocks(parts: Sequence[Contents]) -> Iterator[Contents]:
         yield joined if len(heads) == 1 else joined.select(np.argsort(joined.keys, kind="stable"))
 
 
-def whole_theta(layout: Layout, parts: Sequence[Frozen], path: Path | None = None) -> dict[str, Array]:
+def whole_theta(
+    layout: Layout, parts: Sequence[Frozen], path: Path | None = None, metadata: Mapping[str, str] | None = None
+) -> dict[str, Array]:
     """Return θ by tensor name from the parts of all servers, as `Client.pull` does.
 
-    If θ has tables, it is written to the safetensors file `path`, or else to a `ScratchFile`.
+    If θ has tables, it is written with `metadata` to the safetensors file `path`, or else to a `ScratchFile`.
 
     Raises:
         OSError: if the file cannot be written.
@@ -130,7 +134,7 @@ def whole_theta(layout: Layout, parts: Sequence[Frozen], path: Path | None = Non
         rows = sum(part.tables[name].keys.size for part in parts)
         specs |= table_specs(name, rows, first.table.dim, layout.dtype, first.touched is not None)
     with ScratchFile() if path is None else NamedFile(path) as file:
-        writer = TensorWriter(file, specs)
+        writer = TensorWriter(file, specs, metadata)
         writer.append(dense)
         for name in parts[0].tables:
             for block in merged_blocks([replace(part.tables[name], state={}) for part in parts]):

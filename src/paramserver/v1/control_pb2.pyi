@@ -482,7 +482,7 @@ class PullRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., best: bool = ..., selection: _Optional[_Union[_common_pb2.Selection, _Mapping]] = ...) -> None: ...
 
 class PullResponse(_message.Message):
-    __slots__ = ("job_id", "layout", "dtype", "version", "offset", "rows", "key", "tables", "is_program", "warnings", "tensor_order", "payload")
+    __slots__ = ("job_id", "layout", "dtype", "version", "offset", "rows", "key", "tables", "is_program", "warnings", "tensor_order", "seed", "payload")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     DTYPE_FIELD_NUMBER: _ClassVar[int]
@@ -494,6 +494,7 @@ class PullResponse(_message.Message):
     IS_PROGRAM_FIELD_NUMBER: _ClassVar[int]
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
     TENSOR_ORDER_FIELD_NUMBER: _ClassVar[int]
+    SEED_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     layout: _common_pb2.Layout
@@ -506,8 +507,9 @@ class PullResponse(_message.Message):
     is_program: bool
     warnings: _containers.RepeatedScalarFieldContainer[str]
     tensor_order: _containers.RepeatedScalarFieldContainer[str]
+    seed: int
     payload: bytes
-    def __init__(self, job_id: _Optional[str] = ..., layout: _Optional[_Union[_common_pb2.Layout, _Mapping]] = ..., dtype: _Optional[str] = ..., version: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[_Union[_common_pb2.TableChunk, _Mapping]] = ..., key: _Optional[str] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.TableChunk, _Mapping]]] = ..., is_program: bool = ..., warnings: _Optional[_Iterable[str]] = ..., tensor_order: _Optional[_Iterable[str]] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., layout: _Optional[_Union[_common_pb2.Layout, _Mapping]] = ..., dtype: _Optional[str] = ..., version: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[_Union[_common_pb2.TableChunk, _Mapping]] = ..., key: _Optional[str] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.TableChunk, _Mapping]]] = ..., is_program: bool = ..., warnings: _Optional[_Iterable[str]] = ..., tensor_order: _Optional[_Iterable[str]] = ..., seed: _Optional[int] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class StopRequest(_message.Message):
     __slots__ = ("reason", "job_id", "user", "interrupt")

@@ -22,7 +22,7 @@ from paramserver.wire.errors import ProtocolError, StateError
 VERSION = "0.1.0"
 
 #: What processes send each other, and what a worker computes for a job.
-PROTOCOL = 18
+PROTOCOL = 19
 
 #: A saved model: its files, and how it turns new data into features. Runs and snapshots contain models, so
 #: `STATE_FORMAT` and `CACHE_FORMAT` must rise with it.
@@ -30,7 +30,7 @@ MODEL_FORMAT = 4
 
 #: Run directories, state directories and backups, with everything in them: snapshots, logs, the lists of jobs and keys,
 #: and the states of scripts. It is separate from `MODEL_FORMAT`, so that saved models outlive changes to the server.
-STATE_FORMAT = 12
+STATE_FORMAT = 13
 
 #: Converted data in the cache: its files, and the interpretation of cells. Entries of another format are not used.
 CACHE_FORMAT = 14

@@ -244,6 +244,17 @@ def table_specs(name: str, rows: int, dim: int, dtype: np.dtype[Any], has_versio
     return specs
 
 
+def initial_rows_metadata(tables: Mapping[str, Table], seed: int) -> dict[str, str]:
+    """Return the metadata of a program's exported file, from which a reader computes any missing rows."""
+    return {"seed": str(seed)} | {f"{name}.scale": repr(float(table.scale)) for name, table in tables.items()}
+
+
+def read_initial_rows_metadata(metadata: Mapping[str, str]) -> tuple[int, dict[str, float]]:
+    """Return the seed and the scale of each table in `initial_rows_metadata`; raise `ValueError` if it is malformed."""
+    scales = {name.removesuffix(".scale"): float(text) for name, text in metadata.items() if name.endswith(".scale")}
+    return int(metadata.get("seed", 0)), scales
+
+
 def load_tensors(content: Content) -> dict[str, Array]:
     """Return the tensors of a safetensors file; for the errors see `view_tensors`.
 
