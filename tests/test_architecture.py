@@ -31,7 +31,7 @@ ALLOWED = {
     "launch": _CORE | {"client"},
     "dashboard": _BASE | {"server", "client", "launch"},
     "training": _CORE | {"client", "pull_push", "tabular", "launch", "dashboard"},
-    "torch": _BASE | {"models", "worker", "client", "tabular", "launch", "training"},
+    "torch": _BASE | {"models", "worker", "client", "pull_push", "tabular", "launch", "training"},
     "api": _BASE | {"models", "pull_push", "launch", "dashboard", "training", "torch"},
     "jax": _BASE | {"models", "training", "api"},
     "estimators": _BASE | {"models", "tabular", "training", "api"},

@@ -1,10 +1,11 @@
-"""Trains PyTorch modules on several processes or machines, in one of two ways.
+"""Trains PyTorch modules on several processes or machines.
 
-- `join` keeps your own training loop. Every process has its own optimizer. The code is in `loop`.
-- `paramserver.train(module, data, loss=…)` needs no loop. The server has the optimizer. The call is in `on_server`, and
-  the workers' code is in `model`.
+- `connect` keeps your own training loop. The servers have θ, the tables and the optimizer. The code is in `adapter`.
+- `paramserver.train(module, data, loss=…)` needs no loop. The call is in `on_server`, and the workers' code is in
+  `model`.
+- `join` runs a script, in which every process has its own optimizer. The code is in `loop`.
 
-Both ways use `arithmetic` and `cross_entropy`.
+The last two use `arithmetic` and `cross_entropy`.
 """
 
 from __future__ import annotations
@@ -18,11 +19,12 @@ from paramserver.torch.loop.replica import process  # noqa: F401
 from paramserver.wire.errors import RequestError
 
 if TYPE_CHECKING:
+    from paramserver.torch.adapter.connect import connect
+    from paramserver.torch.adapter.run import Run
     from paramserver.torch.loop.join import join
     from paramserver.torch.loop.main_first import main_first
     from paramserver.torch.loop.outer_step import LocalSteps
     from paramserver.torch.loop.parts.step import Step
-    from paramserver.torch.loop.run import Run
     from paramserver.torch.loop.state.variables import Variables
     from paramserver.torch.model.arguments import Model
     from paramserver.torch.on_server import load
@@ -31,14 +33,15 @@ if TYPE_CHECKING:
 # gRPC, and restarting its threads in them has caused crashes. gRPC reads this variable on its first connection.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
-__all__ = ["LocalSteps", "Model", "Run", "Step", "Variables", "join", "load", "main_first"]
+__all__ = ["LocalSteps", "Model", "Run", "Step", "Variables", "connect", "join", "load", "main_first"]
 
 _MODULES = {
     "LocalSteps": "loop.outer_step",
     "Model": "model.arguments",
-    "Run": "loop.run",
+    "Run": "adapter.run",
     "Step": "loop.parts.step",
     "Variables": "loop.state.variables",
+    "connect": "adapter.connect",
     "join": "loop.join",
     "load": "on_server",
     "main_first": "loop.main_first",
@@ -46,11 +49,11 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import a public name on first use, so that neither way loads the code of the other."""
+    """Import a public name on first use, so that no way of training loads the code of another."""
     if name not in _MODULES:
         raise AttributeError(
-            f"module {__name__!r} has no attribute {name!r}. Keep your own loop with paramserver.torch.join(model, "
-            "optimizer), or train without a loop with paramserver.train(module, data, loss=…)"
+            f"module {__name__!r} has no attribute {name!r}. Keep your own loop with paramserver.torch.connect(model, "
+            "loader, epochs=…), or train without a loop with paramserver.train(module, data, loss=…)"
         )
     try:
         import_module("torch")

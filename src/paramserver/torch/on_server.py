@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 
 from paramserver.models.examples import is_table
 from paramserver.tabular.saved_model import read_saved
+from paramserver.torch.adapter.result import load_result, theta_file
 from paramserver.torch.model.arguments import (
     check_examples,
     check_module,
@@ -162,7 +163,8 @@ def load(
         True
 
     Args:
-        run: a result or a run directory. With `server`, the name or id of a job; by default the current job.
+        run: a result or a run directory. With `server`, the name or id of a job; by default the current job. For
+            a loop with `connect`, the run directory of `launch`, or a file from `Run.save` or `paramserver export`.
         model: the module or its class. A copy gets the saved parameters.
         server: the address of a server whose job names a `Model`. The module gets the parameters
             with the best validation score so far, or the current ones if there was no validation yet.
@@ -173,6 +175,8 @@ def load(
         RequestError: if there is no trained model, or it is not a PyTorch module.
         NotReady: if the server has no parameters yet.
     """
+    if server is None and isinstance(run, str | Path) and (file := theta_file(Path(run))) is not None:
+        return load_result(file, model)
     permission = Permission(model, base, trust)
     trained = run.model if isinstance(run, Result) else load_trained(run or "", server, permission, adapt_module)
     if isinstance(run, Result) and trained is not None and model is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -31,21 +32,22 @@ def state_of(module: torch.nn.Module, theta: Mapping[str, NDArray[Any]], steps: 
     A weight on the meta device keeps the tensors of its table, see `tensor_names`.
     """
     weights = sparse_weights(module)
-    first = {id(parameter): name for name, parameter in module.named_parameters()}
-    # Tied weights have several names, and θ uses the first.
-    names = {name: first[id(each)] for name, each in module.named_parameters(remove_duplicate=False)}
+    first = {id(each): name for name, each in (*module.named_parameters(), *module.named_buffers())}
+    # Tied weights and the buffers of a shared layer have several names, and θ uses the first.
+    tensors = *module.named_parameters(remove_duplicate=False), *module.named_buffers(remove_duplicate=False)
+    names = {name: first[id(each)] for name, each in tensors}
     state = {}
     for name, tensor in module.state_dict().items():
         own_name = names.get(name, name)
         if own_name in weights and weights[own_name].is_whole:
             state[name] = _whole_weight(own_name, weights[own_name], theta)
         elif own_name in weights:
-            tensors = (own_name, *tensor_names(own_name), versions_name(own_name))
-            state |= {each: theta[each] for each in tensors if each in theta}
+            table_tensors = (own_name, *tensor_names(own_name), versions_name(own_name))
+            state |= {each: theta[each] for each in table_tensors if each in theta}
         elif own_name in theta:
             state[name] = np.asanyarray(theta[own_name], as_numpy(tensor.new_empty(0)).dtype)
         else:
-            counts = name.endswith(STEP_COUNTER_NAME) and name.replace(STEP_COUNTER_NAME, "running_mean") in theta
+            counts = name.endswith(STEP_COUNTER_NAME) and own_name.replace(STEP_COUNTER_NAME, "running_mean") in theta
             values = as_numpy(tensor)
             state[name] = np.asarray(values + (steps if counts else 0), values.dtype)
     return state
@@ -62,8 +64,13 @@ def _whole_weight(name: str, weight: SparseWeight, theta: Mapping[str, NDArray[A
     return rows
 
 
-def trained_copy(module: torch.nn.Module, theta: Mapping[str, NDArray[Any]], seed: int) -> torch.nn.Module:
-    """Return a copy of a module with trained parameters. Its weights on the meta device read their rows from θ."""
+def trained_copy(
+    module: torch.nn.Module, theta: Mapping[str, NDArray[Any]], seed: int, scales: Mapping[str, float] | None = None
+) -> torch.nn.Module:
+    """Return a copy of a module with trained parameters. Its weights on the meta device read their rows from θ.
+
+    `scales` gives the `Table.scale` that each table was trained with, in case the module's own value differs.
+    """
     state = state_of(module, theta, 0)
     trained = copy_without_rows(module, sparse_weights(module))
     for name, weight in sparse_weights(trained).items():
@@ -73,7 +80,8 @@ def trained_copy(module: torch.nn.Module, theta: Mapping[str, NDArray[Any]], see
             for layer in weight.layers:
                 layer.weight = parameter
             continue
-        table = with_stored_tables({name: weight.table}, state, seed)[name]
+        declared = replace(weight.table, scale=(scales or {}).get(name, weight.table.scale))
+        table = with_stored_tables({name: declared}, state, seed)[name]
         stand_in = StandIn(name, weight, _device(module), partial(read_rows, table, dtype))
         for layer in weight.layers:
             # Make it a plain attribute, so that `to(device)`, `parameters` and `state_dict` still work.

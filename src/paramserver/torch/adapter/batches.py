@@ -1,0 +1,134 @@
+"""The batch of each step, as a function of the seed, the step and the rank."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from paramserver.torch.adapter.seeds import seed_all
+from paramserver.wire.errors import RequestError
+
+log = logging.getLogger(__name__)
+
+#: The settings of the user's loader that do not affect its batches.
+_LOADER_OPTIONS = "num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor"
+
+_STEPS_ADVICE = "leave out the loader, pass steps=, and make each batch in `for step in run.steps()`"
+
+
+class Part(NamedTuple):
+    """One rank's part of a step."""
+
+    step: int
+    #: Indices into the dataset; empty if the rank is idle in this step.
+    rows: list[Any]
+
+
+class Batches:
+    """Divides the batches of a `DataLoader` among the ranks.
+
+    Raises:
+        RequestError: if the loader cannot produce the batch of a given step again.
+    """
+
+    def __init__(self, loader: Any, seed: int, rank: int, workers: int, split: bool) -> None:
+        if not isinstance(loader, DataLoader) or type(loader).__iter__ is not DataLoader.__iter__:
+            raise RequestError(f"loader is a {type(loader).__name__}, not a plain DataLoader: {_STEPS_ADVICE}")
+        if isinstance(loader.dataset, IterableDataset) or loader.batch_sampler is None:
+            kind = "batch_size=None" if loader.batch_sampler is None else "an IterableDataset"
+            raise RequestError(f"a loader with {kind} has no batches of indices to divide: {_STEPS_ADVICE}")
+        self._samplers: tuple[Any, Any] = loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None)
+        if isinstance(self._samplers[1], DistributedSampler):
+            raise RequestError(
+                "connect divides the batches among the ranks: replace DistributedSampler with shuffle=True"
+            )
+        self._length = len(loader)
+        if not self._length:
+            raise RequestError(f"the loader has no batches, and its dataset has {len(loader.dataset)} rows")
+        if split and workers > 1 and loader.batch_size is not None and loader.batch_size < 2 * workers:
+            log.warning(
+                "batch_size=%d is too small to divide among %d ranks, so some are idle: raise it, or pass split=False",
+                *(loader.batch_size, workers),
+            )
+        self._loader = loader
+        self._seed = seed
+        self._rank = rank
+        self._workers = workers
+        self._split = split
+        self._has_checked_order = False
+        self.steps_per_epoch = self._length if split else -(-self._length // workers)
+        #: What all ranks must agree on.
+        self.fingerprint = {"len(loader)": self._length, "len(loader.dataset)": len(loader.dataset), "split": split}
+
+    def starting_at(self, first: int) -> Iterator[tuple[Part, Any]]:
+        """Yield this rank's part and its batch for each step from `first` to the end of that epoch."""
+        epoch, done = divmod(first, self.steps_per_epoch)
+        order = self._rows_of_epoch(epoch)
+        if not self._has_checked_order and self._rows_of_epoch(epoch) != order:
+            log.warning(
+                "the sampler gives another order for the same seed, so after a restart, rows can be repeated or "
+                "missed. Let it shuffle a fresh copy of its indices, with a global generator such as torch.randperm"
+            )
+        self._has_checked_order = True
+        parts = [Part(step, rows) for step, rows in enumerate(order[done:], first)]
+        reader = _Reader(self._loader.dataset, self._loader.collate_fn, self._seed, self._rank)
+        if not self._loader.num_workers:
+            return ((part, reader[part]) for part in parts)
+        options = {name: getattr(self._loader, name) for name in _LOADER_OPTIONS}
+        return zip(parts, DataLoader(reader, None, sampler=parts, collate_fn=_unchanged, **options), strict=True)
+
+    def _rows_of_epoch(self, epoch: int) -> list[list[Any]]:
+        seed = seed_all(self._seed, "order", epoch)
+        for sampler in self._samplers:
+            if hasattr(sampler, "set_epoch"):
+                sampler.set_epoch(epoch)
+            if isinstance(getattr(sampler, "generator", None), torch.Generator):
+                sampler.generator.manual_seed(seed)
+        # Draw the whole order now, because each step seeds the generators again.
+        rows = [self._own_rows(number, _as_list(batch)) for number, batch in enumerate(self._loader.batch_sampler)]
+        if len(rows) != self._length:
+            raise RequestError(
+                f"epoch {epoch} has {len(rows)} batches, but len(loader) was {self._length}. If it varies, "
+                + _STEPS_ADVICE
+            )
+        if self._split:
+            return rows
+        own = rows[self._rank :: self._workers]
+        return own if len(own) == self.steps_per_epoch else [*own, []]
+
+    def _own_rows(self, number: int, batch: list[Any]) -> list[Any]:
+        if not self._split:
+            return batch if number % self._workers == self._rank else []
+        # Avoid parts with a single row, which batch normalisation refuses.
+        parts = max(1, min(self._workers, len(batch) // 2))
+        return batch[len(batch) * self._rank // parts : len(batch) * (self._rank + 1) // parts]
+
+
+class _Reader:
+    """A dataset whose indices are parts, and whose items are their batches. It also runs in a loader's processes."""
+
+    def __init__(self, dataset: Any, collate: Any, seed: int, rank: int) -> None:
+        self.dataset = dataset
+        self._collate = collate
+        self._seed = seed
+        self._rank = rank
+
+    def __getitem__(self, part: Part) -> Any:
+        if not part.rows:
+            return None
+        seed_all(self._seed, "batch", part.step, self._rank)
+        if getattr(self.dataset, "__getitems__", None):
+            return self._collate(self.dataset.__getitems__(part.rows))
+        return self._collate([self.dataset[row] for row in part.rows])
+
+
+def _as_list(batch: Any) -> list[Any]:
+    return batch.tolist() if hasattr(batch, "tolist") else list(batch)
+
+
+def _unchanged(batch: Any) -> Any:
+    return batch

@@ -1,0 +1,209 @@
+"""`paramserver.torch.connect`: turns a model, a loader and settings into a call of `ps.connect`."""
+
+from __future__ import annotations
+
+import glob
+import logging
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from numbers import Integral
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+from paramserver.launch.local.cluster import LocalCluster
+from paramserver.pull_push.connect import checked_workers
+from paramserver.pull_push.connect import connect as connect_program
+from paramserver.pull_push.environment import check_may_connect, chosen_address, chosen_name, chosen_share
+from paramserver.torch.adapter.batches import Batches
+from paramserver.torch.adapter.dense import Dense
+from paramserver.torch.adapter.run import Run
+from paramserver.torch.adapter.tables import Tables
+from paramserver.torch.model.layers import without_compiler
+from paramserver.torch.model.random_numbers import seeded
+from paramserver.wire.child_process import RANK_VARIABLE
+from paramserver.wire.errors import JobFailed, ParamserverError, RequestError, Unreachable
+from paramserver.wire.tensors.embeddings import without_tables
+from paramserver.wire.transport.address import SERVER_VARIABLE, Server
+
+log = logging.getLogger(__name__)
+
+#: PyTorch picks a seed of 64 bits if the program sets none. People choose smaller ones.
+_MAX_USUAL_SEED = 2**32
+
+
+@contextmanager
+def connect(
+    model: nn.Module,
+    loader: DataLoader[Any] | None = None,
+    *,
+    epochs: int | None = None,
+    split: bool = True,
+    averaged: Sequence[str] = (),
+    address: Server | None = None,
+    **settings: Any,
+) -> Iterator[Run]:
+    """Train a model in your own loop, with θ, its embedding tables and the optimizer on the servers.
+
+    All ranks pass the same arguments, and call `torch.manual_seed` with the same number first. Embeddings with
+    `sparse=True` become tables. After the `with` block, the model has the result. docs/pytorch.md is the tutorial.
+
+    Under `paramserver launch --program`, leave out the address, the name, `rank` and `workers`. Without `launch`, the
+    process trains alone on a temporary server, unless you give an address or a rank.
+
+    Example:
+        >>> import torch
+        >>> import paramserver.torch
+        >>> _ = torch.manual_seed(0)
+        >>> model = torch.nn.Linear(1, 1)
+        >>> loader = torch.utils.data.DataLoader(torch.randn(100, 1), batch_size=10, shuffle=True)
+        >>> with paramserver.torch.connect(model, loader, epochs=5, learning_rate=0.1) as run:
+        ...     for epoch in run.epochs():
+        ...         for x in run.batches():
+        ...             loss = torch.nn.functional.mse_loss(model(x), 2 * x + 1)
+        ...             loss.backward()
+        ...             run.push(loss)
+        >>> round(model.weight.item(), 2), round(model.bias.item(), 2)
+        (2.0, 1.0)
+
+    Args:
+        model: a module, already on its device. Put several modules into an `nn.ModuleDict`. θ is float64 if any
+            parameter is, and otherwise float32.
+        loader: a `DataLoader` of the whole dataset; requires `epochs`. Without it, pass `steps` and use `Run.steps`.
+        split: whether the ranks divide each batch. If False, they take whole batches in turn, so a step has `workers`
+            batches.
+        averaged: patterns such as "teacher.*", for tensors that the loop itself updates before each push. The server
+            keeps their mean over the ranks, as it does for the statistics of batch normalisation.
+        address: as in `ps.connect`.
+        **settings: the other arguments of `ps.connect`, such as `optimizer`, `learning_rate`, `groups` and `mode`.
+
+    Raises:
+        RequestError: as `ps.connect`, and if the model or the loader cannot be used, or if the seed or the loader's
+            length differs from the job's.
+    """
+    _check_arguments(model, loader, epochs, settings)
+    check_may_connect(address)
+    # The names in θ are the same with and without `torch.compile`.
+    model = without_compiler(model)
+    tables = Tables(model)
+    dense = Dense(model, tables.weights, averaged)
+    seed = torch.initial_seed()
+    is_alone = _is_alone(address, settings)
+    if is_alone:
+        settings = {"name": "alone", "rank": 0, "workers": 1} | settings
+    elif seed >= _MAX_USUAL_SEED:
+        log.warning(
+            "PyTorch's seed looks random, so the job will refuse other ranks, and this one after a restart: call "
+            "torch.manual_seed(0) before you create the model and the data"
+        )
+    batches = None
+    if loader is not None:
+        rank, workers = chosen_share(settings.get("rank", "auto"), settings.get("workers"))
+        batches = Batches(loader, seed, rank, checked_workers(workers, rank), split)
+        assert epochs is not None
+        settings["steps"] = epochs * batches.steps_per_epoch
+    with ExitStack() as stack:
+        if is_alone:
+            log.warning("no server is named, so this process trains alone, and starts over if it is interrupted")
+            address = stack.enter_context(LocalCluster(workers=0)).address
+        server = stack.enter_context(connect_program(address, **_arguments(dense, tables, batches, seed, settings)))
+        if batches is not None and rank == 0:
+            _warn_of_unfinished_schedule(settings, batches.steps_per_epoch)
+        # Each step reseeds the generators, so restore their states at the end.
+        stack.enter_context(seeded(seed))
+        dense.watch(stack)
+        stack.callback(tables.close)
+        tables.attach(server)
+        is_sync = settings.get("mode", "sync") == "sync" and not settings.get("backup_workers")
+        run = Run(
+            server, dense, tables, batches, seed, is_sync, chosen_address(address), chosen_name(settings.get("name"))
+        )
+        if is_alone:
+            stack.callback(run._forget_server)
+        try:
+            yield run
+        except Exception as error:
+            # Keep the training done so far in the model, as a plain loop would.
+            if not isinstance(error, JobFailed | Unreachable):
+                with suppress(ParamserverError):
+                    tables.write_back()
+            raise
+        run._leave()
+
+
+def _check_arguments(model: Any, loader: Any, epochs: Any, settings: Mapping[str, Any]) -> None:
+    if not isinstance(model, nn.Module):
+        raise RequestError(f"model is a {type(model).__name__}, but must be an nn.Module, such as an nn.ModuleDict")
+    if isinstance(loader, torch.optim.Optimizer) or not isinstance(settings.get("optimizer", ""), str):
+        raise RequestError(
+            "the server has the optimizer: remove yours and its scheduler, and pass their settings to connect, as in "
+            'optimizer="adam", learning_rate=0.01'
+        )
+    if loader is None:
+        if epochs is not None:
+            raise RequestError("epochs needs a loader: pass one, or pass steps and use run.steps()")
+        return
+    if not isinstance(epochs, Integral) or int(epochs) < 1:
+        raise RequestError(f"epochs is {epochs!r}, but with a loader it must be a whole number, 1 or more")
+    if name := next((name for name in ("steps", "updates") if settings.get(name) is not None), None):
+        raise RequestError(
+            f"{name} cannot be combined with a loader and epochs. To end early, call run.stop(). "
+            "To keep ranks of different speeds together, use mode='ssp'"
+        )
+    if settings.get("rank", "auto") is None:
+        raise RequestError("rank=None cannot be combined with a loader: give each worker a rank, or use run.steps()")
+
+
+def _warn_of_unfinished_schedule(settings: Mapping[str, Any], steps_per_epoch: int) -> None:
+    """Warn of points that were counted in batches, although a step has a batch for each rank."""
+    last = max((step for step, _ in settings["points"]), default=0) if settings.get("points") is not None else 0
+    if last > settings["steps"]:
+        log.warning(
+            "the schedule's last point is at step %d, but the job has only %d steps, %d in each epoch",
+            *(last, settings["steps"], steps_per_epoch),
+        )
+
+
+def _is_alone(address: Server | None, settings: Mapping[str, Any]) -> bool:
+    has_environment = os.environ.get(SERVER_VARIABLE) or os.environ.get(RANK_VARIABLE)
+    return address is None and not has_environment and not settings.keys() & {"rank", "workers"}
+
+
+def _arguments(
+    dense: Dense, tables: Tables, batches: Batches | None, seed: int, settings: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the arguments of `ps.connect`. The user's `init`, `tables`, `groups` and `fingerprint` add to ours."""
+    whole = [name for name, weight in tables.weights.items() if weight.is_whole]
+    for limit in ("table_max_rows", "table_max_age"):
+        if whole and settings.get(limit):
+            raise RequestError(
+                f"{limit} cannot be combined with {whole[0]}, whose removed rows would be reset to 0: create that "
+                'embedding with device="meta"'
+            )
+    arguments = dict(settings)
+    given = dict(settings.get("init") or {})
+    init = dense.first_values()
+    if unknown := sorted(without_tables(given, tables.weights).keys() - init.keys()):
+        raise RequestError(
+            f"init has {unknown[0]!r}, which this model does not train: leave it out, and put the values of frozen "
+            "tensors into the model"
+        )
+    arguments["init"] = init | without_tables(given, tables.weights) | tables.first_rows(dense.dtype, given)
+    arguments["tables"] = {name: each.table for name, each in tables.weights.items()} | (settings.get("tables") or {})
+    dtype = str(dense.dtype).removeprefix("torch.")
+    if arguments.setdefault("dtype", dtype) != dtype:
+        raise RequestError(f"dtype is {settings['dtype']!r}, but the model uses {dtype}: convert the model instead")
+    if len(whole) < len(tables.weights):
+        # The servers draw the initial rows of weights on the meta device.
+        arguments.setdefault("seed", seed % 2**32)
+    if dense.averaged:
+        group = {"tensors": [glob.escape(name) for name in dense.averaged], "average": True}
+        arguments["groups"] = [group, *(settings.get("groups") or ())]
+    own = settings.get("fingerprint")
+    fingerprint = {} if own is None else dict(own) if isinstance(own, Mapping) else {"": own}
+    fingerprint["the seed of torch.manual_seed"] = seed
+    arguments["fingerprint"] = fingerprint if batches is None else fingerprint | batches.fingerprint
+    return arguments

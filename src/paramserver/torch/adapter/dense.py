@@ -1,0 +1,218 @@
+"""The dense part of θ: copies it into the model, collects its gradient, and notices changes that would be lost."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack
+from fnmatch import fnmatchcase
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from paramserver.torch.model.state import STEP_COUNTER_NAME
+from paramserver.wire.errors import ModelError, RequestError
+from paramserver.wire.tensors.layout import Array
+
+log = logging.getLogger(__name__)
+
+
+class _Slot:
+    """The place of a tensor in its module. A module may replace a buffer, so the tensor is looked up each time."""
+
+    def __init__(self, modules: Mapping[str, nn.Module], name: str) -> None:
+        path, _, self._attribute = name.rpartition(".")
+        self._module = modules[path]
+        #: Whether `state_dict` has the tensor. Other buffers are caches, which each rank keeps for itself.
+        self.is_saved = self._attribute not in self._module._non_persistent_buffers_set
+        self.mark_unchanged()
+
+    @property
+    def tensor(self) -> Tensor:
+        return getattr(self._module, self._attribute)
+
+    def mark_unchanged(self) -> None:
+        self._marked = self.tensor
+        self._version = self._marked._version
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether the tensor was replaced or edited in place. PyTorch does not count edits through `.data`."""
+        return self.tensor is not self._marked or self._marked._version != self._version
+
+
+class Dense:
+    """A model's tensors other than its tables. Each is trained, averaged over the ranks, or constant.
+
+    Args:
+        tables: the names of the weights that are tables.
+        patterns: name patterns of additional tensors to average.
+
+    Raises:
+        RequestError: if a pattern matches nothing, or a parameter cannot be trained.
+    """
+
+    def __init__(self, model: nn.Module, tables: Collection[str], patterns: Sequence[str]) -> None:
+        parameters = {name: each for name, each in model.named_parameters() if name not in tables}
+        for name, parameter in parameters.items():
+            if isinstance(parameter, nn.UninitializedParameter):
+                raise ModelError(f"{name} has no shape yet: call the model once with a batch, before connect")
+            if parameter.is_complex():
+                raise ModelError(f"{name} is complex, but θ is real: store it with torch.view_as_real")
+        is_double = any(each.dtype == torch.float64 for each in model.parameters())
+        self.dtype = torch.float64 if is_double else torch.float32
+        buffers = dict(model.named_buffers())
+        modules = dict(model.named_modules())
+        slots = {name: _Slot(modules, name) for name in (*parameters, *buffers)}
+        averaged = _matching(patterns, [*slots])
+        averaged |= {
+            name for name in buffers if slots[name].is_saved and _is_statistic(name, buffers[name], self.dtype)
+        }
+        self._parameters = {name: each for name, each in parameters.items() if name not in averaged}
+        self._trained = {name: each for name, each in self._parameters.items() if each.requires_grad}
+        self.averaged = {name: slot for name, slot in slots.items() if name in averaged}
+        #: The tensors that the loop must not change.
+        self._protected = {name: slot for name, slot in slots.items() if slot.is_saved and name not in averaged}
+        self._model = model
+        self._first_parameters = [*model.parameters()]
+        self._theta: Mapping[str, Array] = {}
+        #: Each gradient and its version, as the last backward pass has left them.
+        self._computed: dict[str, tuple[Tensor, int]] = {}
+        #: Whether a gradient was cleared between two backward passes.
+        self._has_restarted_gradient = False
+        self._warned: set[str] = set()
+
+    def watch(self, stack: ExitStack) -> None:
+        """Detect a local optimizer and edited gradients until the stack is closed."""
+        stack.enter_context(register_optimizer_step_pre_hook(self._refuse_optimizer))
+        for name, parameter in self._trained.items():
+            stack.enter_context(parameter.register_post_accumulate_grad_hook(partial(self._note_gradient, name)))
+
+    def _refuse_optimizer(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        own = {*self._first_parameters, *self._model.parameters()}
+        if any(each in own for group in optimizer.param_groups for each in group["params"]):
+            raise ModelError(
+                f"the loop steps its own {type(optimizer).__name__}, but the server has the optimizer: remove yours "
+                'and its scheduler, and pass their settings to connect, as in optimizer="adam", learning_rate=0.01'
+            )
+
+    def _note_gradient(self, name: str, parameter: Tensor) -> None:
+        if name in self._computed and self._computed[name][0] is not parameter.grad:
+            self._has_restarted_gradient = True
+        self._computed[name] = parameter.grad, parameter.grad._version
+
+    def first_values(self) -> dict[str, Array]:
+        """Return the model's own values, for `init`."""
+        tensors = self._trained | {name: slot.tensor for name, slot in self.averaged.items()}
+        return {name: self._as_array(tensor) for name, tensor in tensors.items()}
+
+    def _as_array(self, tensor: Tensor) -> Array:
+        return tensor.detach().to_dense().to("cpu", self.dtype).numpy()  # type: ignore[no-any-return]
+
+    def load(self, theta: Mapping[str, Array]) -> None:
+        """Copy θ into the model, and drop its gradients."""
+        self._theta = theta
+        with torch.no_grad():
+            for name in self._trained:
+                self._protected[name].tensor.copy_(torch.from_numpy(theta[name]))
+                self._protected[name].mark_unchanged()
+            for name, slot in self.averaged.items():
+                values = torch.from_numpy(theta[name])
+                slot.tensor.copy_(values if slot.tensor.is_floating_point() else values.round())
+                slot.mark_unchanged()
+        # An `autocast` block around the whole loop would keep using its copies of the old weights.
+        torch.clear_autocast_cache()
+        self._drop_gradients()
+
+    def begin_step(self) -> None:
+        """Drop what was computed between the steps, and warn of changes that a restarted rank would not repeat."""
+        self._drop_gradients()
+        for name, slot in self.averaged.items():
+            if slot.has_changed:
+                self._warn_once(
+                    "%s has changed between two steps, so a restart can change the result. Call model.eval() before "
+                    "you validate, and update moving averages before run.push",
+                    name,
+                )
+
+    def _drop_gradients(self) -> None:
+        self._computed = {}
+        self._has_restarted_gradient = False
+        for parameter in self._trained.values():
+            parameter.grad = None
+
+    def check_unchanged(self) -> None:
+        """Raise `ModelError` if the loop has made a change that the server would never see."""
+        for name, parameter in self._parameters.items():
+            if parameter.requires_grad != (name in self._trained):
+                raise ModelError(f"{name} was frozen or unfrozen after connect: use a separate run for each phase")
+        for name, slot in self._protected.items():
+            if slot.has_changed:
+                raise ModelError(
+                    f"the loop has changed {name}, but the server would not keep that change. Load or edit weights "
+                    f"outside the `with` block. For a tensor that only the loop updates, pass averaged=[{name!r}]"
+                )
+
+    @property
+    def has_gradient(self) -> bool:
+        """Whether any parameter has a gradient."""
+        return any(parameter.grad is not None for parameter in self._trained.values())
+
+    @property
+    def was_cleared(self) -> bool:
+        """Whether the loop has dropped a gradient of this step, as `zero_grad` does."""
+        return self._has_restarted_gradient or any(self._trained[name].grad is None for name in self._computed)
+
+    def gradient(self) -> dict[str, Any]:
+        """Return each parameter's gradient, and the old value minus the new one for each averaged tensor."""
+        gradient = {}
+        for name, slot in self.averaged.items():
+            loaded = self._theta[name] if slot.tensor.is_floating_point() else np.rint(self._theta[name])
+            gradient[name] = loaded - self._as_array(slot.tensor)
+        for name, parameter in self._trained.items():
+            values = parameter.grad
+            if values is None:
+                self._warn_once("%s has no gradient. Unlike in PyTorch, momentum and weight decay still move it", name)
+                gradient[name] = np.zeros_like(self._theta[name])
+                continue
+            computed, version = self._computed.get(name, (values, values._version))
+            if computed is not values or version != values._version:
+                self._warn_once(
+                    "the loop changes the .grad of %s, which is only this rank's part of the gradient. To clip the "
+                    "whole gradient, pass clip_norm to connect",
+                    name,
+                )
+            gradient[name] = self._as_array(values)
+        return gradient
+
+    def _warn_once(self, text: str, name: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            log.warning(text, name)
+
+
+def _is_statistic(name: str, buffer: Tensor, dtype: torch.dtype) -> bool:
+    """Return whether a buffer is averaged by default. θ cannot hold a sparse, expanded, wider or infinite one."""
+    if name.endswith(STEP_COUNTER_NAME):
+        return True
+    is_dense = buffer.layout == torch.strided and 0 not in buffer.stride()
+    fits = buffer.is_floating_point() and buffer.dtype.itemsize <= dtype.itemsize
+    return is_dense and fits and bool(buffer.isfinite().all())
+
+
+def _matching(patterns: Sequence[str], names: Sequence[str]) -> set[str]:
+    if isinstance(patterns, str):
+        raise RequestError(f"averaged is {patterns!r}, but must be a list: pass averaged=[{patterns!r}]")
+    matches = set()
+    for pattern in patterns:
+        if not (own := {name for name in names if fnmatchcase(name, pattern)}):
+            raise RequestError(
+                f"averaged: no dense parameter or buffer matches {pattern!r}; found: {', '.join(names):.300}. "
+                "A pattern must match a whole name, and * stands for any characters"
+            )
+        matches |= own
+    return matches

@@ -1,0 +1,261 @@
+"""What a PyTorch loop calls: `epochs`, `batches`, `steps` and `push`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from paramserver.pull_push.connection import Connection
+from paramserver.torch.adapter.batches import Batches
+from paramserver.torch.adapter.dense import Dense
+from paramserver.torch.adapter.seeds import seed_all
+from paramserver.torch.adapter.tables import CRASH_ADVICE, Tables
+from paramserver.wire.errors import ModelError, RequestError, RolledBack
+from paramserver.wire.transport.address import Server
+
+
+class Run:
+    """One rank's loop; `connect` yields it. Between steps, the model holds the next step's θ, or the final result.
+
+    Attributes:
+        step: the number of the current step, or of the last one. Use it instead of a counter of your own, which a
+            restart would reset.
+        workers: the number of ranks.
+        address, name: of the server and the job, for `paramserver.Client`.
+        server: the `Connection`, with the job's `warnings` and the `reason` why it has ended.
+    """
+
+    def __init__(
+        self,
+        server: Connection,
+        dense: Dense,
+        tables: Tables,
+        batches: Batches | None,
+        seed: int,
+        is_sync: bool,
+        address: Server,
+        name: str,
+    ) -> None:
+        self.server = server
+        self.workers = server.workers
+        self._dense = dense
+        self._tables = tables
+        self._batches = batches
+        self._seed = seed
+        self._is_sync = is_sync
+        self.address = address
+        self.name = name
+        self._has_rank = server.rank is not None
+        #: The step whose θ the servers have saved for this rank.
+        self._saved_step: int | None = None
+        #: False once a temporary server has ended.
+        self._has_server = True
+        self._numbers = server.steps()
+        #: The step whose θ is in the model; None once the job has ended.
+        self._next: int | None = None
+        #: The rows of the open step; None between steps.
+        self._samples: int | None = None
+        #: The epoch that `epochs` has yielded, until `batches` has finished it.
+        self._epoch: int | None = None
+        self._has_completed_epoch = self._has_begun = False
+        self._advance()
+        self.step = self._next or 0
+
+    @property
+    def rank(self) -> int:
+        """This process's rank, from 0."""
+        return self.server.rank or 0
+
+    @property
+    def should_validate(self) -> bool:
+        """True on rank 0 after a complete epoch; False if a server crash has cut the epoch short and it will repeat.
+
+        In mode sync, reading this makes the servers write a snapshot. A crash then cannot change θ while you validate,
+        save or stop.
+        """
+        self._needs_loader("should_validate")
+        return self.rank == 0 and self._has_completed_epoch and self._keep_theta()
+
+    def _keep_theta(self) -> bool:
+        """Protect the model's θ against a crash of a server, and return False if it is too late."""
+        if self._is_sync and self._next not in (None, self._saved_step):
+            if not self.server.checkpoint():
+                return False
+            self._saved_step = self._next
+        return True
+
+    def epochs(self) -> Iterator[int]:
+        """Yield the number of each epoch. It starts above 0 after a restart, and can go back after a server's crash.
+
+        All ranks have the same random numbers at the start of an epoch, for example to draw new negative examples.
+        """
+        batches = self._needs_loader("epochs()")
+        while self._next is not None:
+            self._epoch = self._next // batches.steps_per_epoch
+            self._has_completed_epoch = False
+            self._has_begun = True
+            seed_all(self._seed, "epoch", self._epoch)
+            yield self._epoch
+            if self._epoch is not None and self._next is not None:
+                raise RequestError(
+                    f"epoch {self._epoch} has batches left: each epoch needs one complete loop over run.batches(). To "
+                    "end the job early, call run.stop()"
+                )
+
+    def batches(self) -> Iterator[Any]:
+        """Yield this rank's part of each remaining batch of the epoch. Push once for each."""
+        batches = self._needs_loader("batches()")
+        epoch = self._epoch
+        if epoch is None:
+            raise RequestError("call run.batches() once in each pass of `for epoch in run.epochs()`")
+        if not self._is_sync and self._next is not None:
+            # θ has moved while this rank was validating.
+            self._dense.check_unchanged()
+            self._dense.load(self.server.pull())
+        end = (epoch + 1) * batches.steps_per_epoch
+        while self._next is not None and end - batches.steps_per_epoch <= self._next < end:
+            for part, batch in batches.starting_at(self._next):
+                if part.rows:
+                    yield from self._open_step(batch, len(part.rows))
+                else:
+                    self.step = part.step
+                    self.server.push(None)
+                    self._advance()
+                if self._next != part.step + 1:
+                    break
+        self._epoch = None
+        self._has_completed_epoch = self.step + 1 == end if self._next is None else self._next >= end
+
+    def steps(self) -> Iterator[int]:
+        """Yield the number of each step, for a loop that makes its own batches. Push once in each.
+
+        The global generators of PyTorch, numpy and Python are seeded by the step and the rank.
+        """
+        while self._next is not None:
+            yield from self._open_step(self._next, 1)
+
+    def prefetch(self, keys: Mapping[nn.Module, Tensor]) -> None:
+        """Pull the rows of several embedding layers in one round trip, instead of one for each lookup.
+
+        Args:
+            keys: the integer ids, of any shape, that each layer is about to look up. This changes only the speed.
+        """
+        self._tables.prefetch(keys)
+
+    def push(self, loss: Tensor | float | None = None, samples: Tensor | int | None = None) -> None:
+        """Send the gradients of this step, and load the next θ into the model.
+
+        Args:
+            loss: the mean loss, for the status. With it, the server notices far more divergences.
+            samples: the number of terms in the mean loss, such as tokens. Each rank is weighted by this number. It
+                defaults to this rank's number of rows, or to 1 without a loader. With 0, this rank skips the step.
+
+        Raises:
+            ModelError: if there is no gradient, a value is not finite, or the loop has edited the model's tensors.
+            RequestError: outside a step, or if the step was already pushed.
+        """
+        if self._samples is None:
+            raise RequestError("there is no step to push: call run.push once for each batch, after backward()")
+        if self._next is not None:
+            self._dense.check_unchanged()
+            self._tables.check_unchanged()
+            count = self._samples if samples is None else _number(samples)
+            if count == 0:
+                self.server.push(None)
+            else:
+                self.server.push(self._gradient(), count, loss.item() if isinstance(loss, Tensor) else loss)
+            self._advance()
+        self._samples = None
+
+    def _gradient(self) -> dict[str, Any]:
+        rows = self._tables.gradient(self._dense.dtype)
+        if not rows and not self._dense.has_gradient:
+            raise ModelError("no parameter has a gradient: call backward() before push, and no zero_grad() in between")
+        if rows and self._dense.was_cleared:
+            raise ModelError(
+                "the loop clears gradients after backward(), which cannot clear those of the tables: remove that call "
+                "of zero_grad(). Each step begins without gradients"
+            )
+        return self._dense.gradient() | rows
+
+    def stop(self, reason: str = "") -> None:
+        """End the job for all ranks, and load its result into the model."""
+        if self._next is not None:
+            self.server.stop(reason)
+            self._advance()
+
+    def save(self, path: str | Path) -> None:
+        """Write the servers' θ to a `.safetensors` file for `paramserver.torch.load`. Call this on rank 0.
+
+        Unlike `state_dict()`, this works with tables on the meta device, and never holds a table in memory. The file
+        has one version of θ in every mode. It lacks frozen parameters.
+
+        Raises:
+            RequestError: if the file has another extension, or cannot be written. Any existing file is kept.
+            RolledBack: if a crash of a server has just undone the model's θ. `should_validate` prevents this.
+        """
+        if Path(path).suffix != ".safetensors":
+            raise RequestError(f"the file {path} must end in .safetensors. For a .pt file, save model.state_dict()")
+        if self._has_rank and self.rank:
+            raise RequestError(
+                f"rank {self.rank} cannot save, because all ranks would write {path}: check run.rank == 0"
+            )
+        if not self._has_server:
+            raise RequestError("the temporary server has ended with the `with` block: call run.save inside the block")
+        if not self._keep_theta():
+            raise RolledBack(f"a server has crashed and lost the model's θ, so {path} was not written: {CRASH_ADVICE}")
+        # Most loops never need the client, which takes a while to import.
+        from paramserver.training.client import Client
+
+        with Client(self.address, math.inf) as client:
+            client.pull(self.name, file=path)
+
+    def _forget_server(self) -> None:
+        self._has_server = False
+
+    def _leave(self) -> None:
+        """End a block that may have left its loop early, with one version of θ in the model."""
+        if self._batches is not None and self._has_begun and self._next is not None and not self._is_sync:
+            # The other ranks would keep changing θ. In sync, they wait until the connection stops the job.
+            self._dense.check_unchanged()
+            self.stop(f"rank {self.rank} left its loop")
+        self._tables.write_back()
+        self._next = None
+
+    def _open_step(self, item: Any, samples: int) -> Iterator[Any]:
+        assert self._next is not None
+        self.step = self._next
+        self._samples = samples
+        self._dense.begin_step()
+        self._tables.begin_step()
+        seed_all(self._seed, "step", self.step, self.rank)
+        yield item
+        if self._samples is not None and self._next is not None:
+            raise RequestError(
+                f"step {self.step} was not pushed. To accumulate gradients, call backward() several times within one "
+                "step. To skip a batch, call run.push(samples=0)"
+            )
+
+    def _advance(self) -> None:
+        self._tables.end_step()
+        self._next = next(self._numbers, None)
+        self._dense.load(self.server.pull())
+        if self._next is None:
+            self._tables.write_back()
+
+    def _needs_loader(self, name: str) -> Batches:
+        if self._batches is None:
+            raise RequestError(f"run.{name} needs a loader: pass one to connect, or use run.steps() and run.rank")
+        return self._batches
+
+
+def _number(samples: Any) -> Any:
+    """Return a count, such as the sum of a mask, as an int. `Connection.push` checks its range."""
+    number = samples.item() if isinstance(samples, Tensor) else samples
+    if isinstance(number, float) and not number.is_integer():
+        raise ModelError(f"samples is {number}, but must be a whole number: for weights, pass round(1000 * their sum)")
+    return int(number) if isinstance(number, float) else number

@@ -1,0 +1,228 @@
+"""Embeddings with `sparse=True`: their lookups pull rows from the servers, and collect the gradients of these rows."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from paramserver.pull_push.connection import Connection
+from paramserver.torch.model.embeddings.stand_in import StandIn
+from paramserver.torch.model.embeddings.weights import check_meta_tensors, sparse_weights
+from paramserver.wire.errors import ModelError, RolledBack
+from paramserver.wire.limits import MAX_SELECTED_KEYS
+from paramserver.wire.tensors.embeddings import Keys, tensor_names, versions_name
+from paramserver.wire.tensors.layout import Array
+from paramserver.worker.exchange.chunks import block_slices
+
+CRASH_ADVICE = (
+    "repeat the command to continue. To survive such a crash, validate and save only under `if run.should_validate` or "
+    "`if run.server.checkpoint()`"
+)
+
+_SAVE_ADVICE = "call run.save(FILE) inside the `with` block, and load that file with paramserver.torch.load"
+
+
+class _RemoteWeight(StandIn):
+    """Refuses to be copied, because the copy would combine old dense layers with the newest rows."""
+
+    def __deepcopy__(self, _: Any) -> NoReturn:
+        raise ModelError(
+            f"the model cannot be copied or pickled while {self._name} is on the servers: use its state_dict()"
+        )
+
+    __reduce_ex__ = __deepcopy__
+
+
+class Tables:
+    """The tables of a model. From `attach` on, their layers have no real weight, so that nobody reads stale rows.
+
+    Raises:
+        ModelError: if a sparse embedding cannot be a table.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        check_own_weights(model)
+        self.weights = sparse_weights(model)
+        check_meta_tensors(model)
+        self._names = {layer: name for name, weight in self.weights.items() for layer in weight.layers}
+        for path, layer in model.named_modules():
+            is_sparse = isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.sparse
+            if is_sparse and layer.weight.requires_grad and layer not in self._names:
+                raise ModelError(
+                    f"the weight of {path} is tied to another kind of layer, so it cannot be a table: set sparse=False"
+                )
+        self._device = next((each.device for each in model.parameters() if not each.is_meta), torch.device("cpu"))
+        #: None once the block has ended.
+        self._server: Connection | None = None
+        #: The hooks of each table whose layers have no weight.
+        self._hooks: dict[str, list[Any]] = {}
+        #: What each table's layers have instead: a stand-in for lookups, and an empty parameter that reveals misuse.
+        self._replacements: dict[str, tuple[StandIn, nn.Parameter]] = {}
+        #: The keys and the rows of each lookup in the open step, by table; None between steps.
+        self._lookups: dict[str, list[tuple[Keys, Tensor]]] | None = None
+        #: Ascending keys and their rows, by table.
+        self._prefetched: dict[str, tuple[Keys, Array]] = {}
+
+    def first_rows(self, dtype: torch.dtype, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the tables' part of `init`: the model's own rows, except for those that the user has `given`."""
+        tensors: dict[str, Any] = {}
+        for name, weight in self.weights.items():
+            keys_name, rows_name = tensor_names(name)
+            if not weight.is_whole:
+                tensors |= {each: given[each] for each in (keys_name, rows_name, versions_name(name)) if each in given}
+                continue
+            rows = weight.parameter.detach().to("cpu", dtype, copy=rows_name in given).numpy()
+            if rows_name in given:
+                keys = np.asarray(given.get(keys_name))
+                if (
+                    np.shape(given[rows_name]) != (*keys.shape, rows.shape[1])
+                    or ((keys < 0) | (keys >= len(rows))).any()
+                ):
+                    raise ModelError(f"the keys and rows in init do not fit {name}, which has the shape {rows.shape}")
+                rows[keys] = given[rows_name]
+            tensors |= {keys_name: np.arange(len(rows)), rows_name: rows}
+        return tensors
+
+    def attach(self, server: Connection) -> None:
+        """Make the layers look their rows up on the servers."""
+        self._server = server
+        for name, weight in self.weights.items():
+            stand_in = _RemoteWeight(name, weight, self._device, partial(self._look_up, name))
+            marker = nn.Parameter(torch.empty(0, weight.table.dim, dtype=weight.parameter.dtype, device=self._device))
+            weight.parameter.grad = None
+            self._replacements[name] = stand_in, marker
+            self._hooks[name] = []
+            for layer in weight.layers:
+                # Attribute access finds the stand-in first, and `parameters()` finds only the marker.
+                layer.weight = marker
+                vars(layer)["weight"] = stand_in
+                self._hooks[name].append(layer.register_state_dict_post_hook(partial(self._add_to_state, name)))
+                self._hooks[name].append(layer.register_load_state_dict_pre_hook(partial(_refuse_loading, name)))
+
+    def write_back(self) -> None:
+        """Give the layers their weights again, with the current rows. Those on the meta device stay on the servers."""
+        for name in [name for name in self._hooks if self.weights[name].is_whole]:
+            weight = self.weights[name]
+            self._read_all(name, weight.parameter.data)
+            for layer in weight.layers:
+                layer.weight = weight.parameter
+            for hook in self._hooks.pop(name):
+                hook.remove()
+
+    def close(self) -> None:
+        """From now on, raise an error on any use of a table that was not written back."""
+        self._server = None
+        self.end_step()
+
+    def check_unchanged(self) -> None:
+        """Raise `ModelError` if the loop has used or changed a weight in a way that the servers would never see."""
+        for name, (stand_in, marker) in self._replacements.items():
+            weight = self.weights[name]
+            if any(layer.weight is not stand_in for layer in weight.layers):
+                raise ModelError(f"the loop has replaced {name}, which is on the servers: set weights before connect")
+            if not (stand_in.requires_grad and marker.requires_grad and weight.parameter.requires_grad):
+                raise ModelError(f"{name} was frozen after connect: use a separate run for each phase")
+            if marker.grad is not None or weight.parameter.grad is not None:
+                raise stand_in.refusal("its loss, such as a penalty on model.parameters()")
+
+    def begin_step(self) -> None:
+        """Collect the gradients of the following lookups."""
+        self._lookups = {}
+        self._prefetched = {}
+
+    def end_step(self) -> None:
+        """Forget the rows of the step."""
+        self._lookups = None
+        self._prefetched = {}
+
+    def prefetch(self, keys: Mapping[nn.Module, Tensor]) -> None:
+        """Pull the rows of several layers at once."""
+        wanted: dict[str, list[Keys]] = {}
+        for layer, indices in keys.items():
+            if not isinstance(layer, nn.Module):
+                raise ModelError(f"prefetch got {layer!r:.80}, but needs the layer itself, as in {{model.items: ids}}")
+            # Other layers have their rows already, so the loop also runs with `sparse=False`.
+            if self._names.get(layer) in self._hooks:
+                wanted.setdefault(self._names[layer], []).append(indices.numpy(force=True).ravel())
+        if distinct := {name: np.unique(np.concatenate(each)) for name, each in wanted.items()}:
+            rows = self._pull(distinct)
+            self._prefetched |= {name: (distinct[name], rows[name]) for name in distinct}
+
+    def gradient(self, dtype: torch.dtype) -> dict[str, tuple[Keys, Array]]:
+        """Return the keys and the gradients of the step's lookups, for each table that has any."""
+        gradient = {}
+        for name, lookups in (self._lookups or {}).items():
+            if used := [(keys, rows.grad.to(dtype).numpy()) for keys, rows in lookups if rows.grad is not None]:
+                keys, values = zip(*used, strict=True)
+                gradient[name] = np.concatenate(keys), np.concatenate(values)
+        return gradient
+
+    def _look_up(self, name: str, keys: Keys) -> tuple[Tensor, NDArray[np.int64]]:
+        """Return the distinct rows and the place of each key among them, as a `RowSource` does."""
+        weight = self.weights[name]
+        distinct, places = np.unique(keys, return_inverse=True)
+        values = self._prefetched_rows(name, distinct)
+        if values is None:
+            values = self._pull({name: distinct})[name]
+        rows = torch.from_numpy(values).to(weight.parameter.dtype)
+        if self._lookups is None or not (torch.is_grad_enabled() or weight.layers[0].training):
+            self._check_one_version()
+        elif torch.is_grad_enabled():
+            self._lookups.setdefault(name, []).append((distinct, rows.requires_grad_()))
+        return rows, places
+
+    def _prefetched_rows(self, name: str, keys: Keys) -> Array | None:
+        if name not in self._prefetched:
+            return None
+        known, rows = self._prefetched[name]
+        places = np.searchsorted(known, keys)
+        return rows[places] if (places < known.size).all() and np.array_equal(known[places], keys) else None
+
+    def _pull(self, keys: Mapping[str, Keys]) -> dict[str, Array]:
+        if self._server is not None:
+            return self._server.pull(rows=keys)
+        name = next(iter(keys))
+        if self.weights[name].is_whole:
+            raise ModelError(f"the run was interrupted, so the model lacks the rows of {name}: create it again")
+        raise ModelError(f"the rows of {name} are only on the servers: {_SAVE_ADVICE}")
+
+    def _check_one_version(self) -> None:
+        """Refuse to validate or save with rows that do not belong to the dense layers."""
+        if self._server is not None and self._server.is_withdrawn:
+            raise RolledBack(
+                "a server has crashed, and no longer has the rows that belong to this model's dense layers: "
+                + CRASH_ADVICE
+            )
+
+    def _read_all(self, name: str, out: Tensor) -> None:
+        # Reading in blocks limits the size of each read, and avoids a second copy of the table.
+        for block in block_slices(len(out), max(1, MAX_SELECTED_KEYS // out.shape[1])):
+            out[block] = torch.from_numpy(self._pull({name: np.arange(block.start, block.stop)})[name])
+            self._check_one_version()
+
+    def _add_to_state(self, name: str, _layer: nn.Module, state: dict[str, Any], prefix: str, _metadata: Any) -> None:
+        weight = self.weights[name]
+        if not weight.is_whole:
+            raise ModelError(f"state_dict() cannot hold {name}, which is on the meta device: {_SAVE_ADVICE}")
+        state[f"{prefix}weight"] = torch.empty_like(weight.parameter)
+        self._read_all(name, state[f"{prefix}weight"])
+
+
+def check_own_weights(model: nn.Module) -> None:
+    """Raise `ModelError` if a layer still reads its rows from the servers or the file of an earlier run."""
+    for path, layer in model.named_modules():
+        if isinstance(vars(layer).get("weight"), StandIn):
+            raise ModelError(
+                f"{path or type(layer).__name__} has no weight of its own, because it comes from an earlier run: "
+                "create the model again. To start from that run's rows, see docs/pytorch.md#large-tables"
+            )
+
+
+def _refuse_loading(name: str, *_: Any) -> NoReturn:
+    raise ModelError(f"{name} is on the servers: call load_state_dict before connect, or after the `with` block")

@@ -1,0 +1,155 @@
+"""Tables on the meta device, and the result in a process without a server."""
+
+from __future__ import annotations
+
+import random
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
+
+from torch import nn  # noqa: E402
+
+import paramserver as ps  # noqa: E402
+from paramserver.torch import connect, load  # noqa: E402
+from tests.support.processes import forked  # noqa: E402
+from tests.support.processes.cluster import subprocess_env  # noqa: E402
+from tests.support.processes.torch_ranks import largest_difference  # noqa: E402
+from tests.support.workloads.recommender import Recommender, ratings, train  # noqa: E402
+
+#: Training sees only the ids below 50.
+IDS = torch.arange(100).view(20, 5)
+
+
+def test_rows_on_the_meta_device_begin_with_initial_std_and_padding_stays_zero(job: dict[str, Any]) -> None:
+    model = nn.Embedding(10**12, 8, padding_idx=5, sparse=True, device="meta")
+    model.initial_std = 0.1
+    with connect(model, steps=3, learning_rate=0.5, **job) as run:
+        first = model(torch.arange(2000) * 10**8)
+        assert first.std().item() == pytest.approx(0.1, rel=0.03)
+        for _ in run.steps():
+            model(torch.tensor([0, 5, 0])).sum().backward()
+            run.push()
+        assert torch.allclose(model(torch.tensor([0, 5])), torch.stack([first[0] - 3, torch.zeros(8)]))
+        with pytest.raises(ps.ModelError, match=r"run\.save"):
+            model.state_dict()
+    with pytest.raises(ps.ModelError, match=r"run\.save"):
+        model(IDS)
+    with pytest.raises(ps.ModelError, match="create the model again"), connect(model, steps=3, **job):
+        pass
+
+
+@pytest.mark.parametrize("trained_on", ["meta", "cpu"])
+def test_a_saved_result_predicts_the_same_with_either_kind_of_table(
+    job: dict[str, Any], tmp_path: Path, trained_on: str
+) -> None:
+    torch.manual_seed(7)
+    model, file = Recommender(True, trained_on, 100), tmp_path / "model.safetensors"
+    model.users.initial_std = 0.3
+    with connect(model, ratings(), epochs=2, **job) as run:
+        train(run, model)
+        expected = model.eval()(IDS)
+        with pytest.raises(ps.RequestError, match=r"must end in \.safetensors"):
+            run.save("model.pt")
+        run.save(file)
+    for device in ("meta", "cpu"):
+        loaded = load(file, Recommender(True, device, 100))
+        assert torch.equal(loaded(IDS), expected)
+        assert loaded.head[1].num_batches_tracked == 10
+    for other, fault in [(Recommender(False, "meta"), r"it has no head\.1"), (nn.Linear(1, 1), "it has no head")]:
+        with pytest.raises(ps.ModelError, match=fault):
+            load(file, other)
+    with pytest.raises(ps.RequestError, match="pass the module too"):
+        load(file)
+
+
+def test_a_new_run_starts_from_the_rows_of_an_earlier_one(job: dict[str, Any]) -> None:
+    model = Recommender(device="meta")
+    with connect(model, ratings(), epochs=1, **job) as run:
+        train(run, model)
+        expected = model(IDS % 50)
+    model = Recommender(device="meta")
+    with connect(model, steps=1, init=ps.read(job["address"], job["name"]), **job | {"name": job["name"] + "-2"}):
+        assert torch.equal(model(IDS % 50), expected)
+
+
+def test_rows_that_init_lacks_keep_the_values_of_the_model(job: dict[str, Any]) -> None:
+    model = nn.Embedding(4, 2, sparse=True)
+    expected = model.weight.detach().clone()
+    expected[2] = 7
+    with connect(model, steps=1, init={"weight.keys": [2], "weight.rows": [[7, 7]]}, **job):
+        assert torch.equal(model(torch.arange(4)), expected)
+
+
+def test_a_shared_layer_is_loaded_with_its_statistics(job: dict[str, Any], tmp_path: Path) -> None:
+    def towers() -> Any:
+        encoder = nn.BatchNorm1d(3)
+        return nn.Sequential(encoder, nn.Tanh(), encoder)
+
+    model = towers()
+    with connect(model, steps=5, **job) as run:
+        for _ in run.steps():
+            model(3 * torch.randn(8, 3)).sum().backward()
+            run.push()
+        run.save(tmp_path / "model.safetensors")
+    assert largest_difference(load(tmp_path / "model.safetensors", towers()).state_dict(), model.state_dict()) == 0
+
+
+def test_more_epochs_extend_a_job_and_the_same_number_only_loads_its_result(job: dict[str, Any]) -> None:
+    def trained(epochs: int, **changes: Any) -> Any:
+        torch.manual_seed(0)
+        model = Recommender(is_noisy=True)
+        with connect(model, ratings(shuffle=True), epochs=epochs, optimizer="adam", **job | changes) as run:
+            train(run, model)
+        return model.state_dict()
+
+    expected = trained(3, name=job["name"] + "-whole")
+    assert largest_difference(trained(2), expected) > 0
+    assert largest_difference(trained(3), expected) == 0
+    assert largest_difference(trained(3, finished_ok=True), expected) == 0
+
+
+def test_without_a_server_a_process_trains_alone_and_keeps_its_random_numbers(caplog: pytest.LogCaptureFixture) -> None:
+    model, loader = Recommender(), ratings()
+    before = copy_of_generators()
+    first = model.users.weight.clone()
+    with connect(model, loader, epochs=1) as run:
+        train(run, model)
+    assert not torch.equal(model.users.weight, first)
+    assert copy_of_generators() == before
+    assert "trains alone" in caplog.text
+    with pytest.raises(ps.RequestError, match="inside the block"):
+        run.save("late.safetensors")
+
+
+def copy_of_generators() -> Any:
+    return torch.get_rng_state().tolist(), np.random.get_state()[1].tolist(), random.getstate()
+
+
+LAUNCHED = """
+import torch
+from paramserver.torch import connect
+from tests.support.workloads.recommender import Recommender, ratings, train
+
+torch.manual_seed(3)
+model = Recommender(True, "meta", 10**12)
+model.users.initial_std = 0.2
+with connect(model, ratings(), epochs=2) as run:
+    train(run, model)
+    if run.rank == 0:
+        torch.save(model.eval()(torch.arange(100).view(20, 5)), "expected.pt")
+"""
+
+
+def test_the_run_directory_of_launch_with_two_servers_is_a_result(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(LAUNCHED, encoding="utf-8")
+    command = [sys.executable, "-m", "paramserver.cli", "launch", "--program", "--processes", "2", "--servers", "2"]
+    environment = subprocess_env(str(Path(__file__).parents[3]))
+    done = forked.run([*command, "train.py"], cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    loaded = load(tmp_path / "runs/train", Recommender(True, "meta", 10**12))
+    assert torch.equal(loaded(IDS), torch.load(tmp_path / "expected.pt"))
