@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import many_ranks, rounds
+from benchmarks import ddp, many_ranks, rounds
 from benchmarks.deep_fm import beyond_memory
 from benchmarks.kvstore.__main__ import measure
 from benchmarks.kvstore.plan import Comparison, Load, Setup
@@ -31,6 +31,12 @@ def test_a_program_is_timed_beside_a_plain_loop() -> None:
 def test_each_way_to_train_with_pytorch_is_timed(way: str) -> None:
     pytest.importorskip("torch")
     assert step_s(COMPARISONS["transformer"]._replace(steps={8: 10}), way, batch_size=8) > 0
+
+
+@pytest.mark.parametrize("way", ["ddp", "connect"])
+def test_a_pytorch_loop_is_timed(way: str) -> None:
+    pytest.importorskip("torch")
+    assert min(ddp.measure(way, "transformer", ddp.SET_UPS["transformer"]._replace(steps=20))) > 0
 
 
 def test_rounds_are_timed(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,65 @@
+"""The recommender example scores as its plain loop does, and the tutorial for PyTorch loops runs.
+
+MovieLens 100k may not be redistributed. To test with it, set MOVIELENS to the folder that has its `u.data`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from tests.support.processes.cluster import subprocess_env
+
+pytest.importorskip("torch", reason="needs PyTorch: make test-all")
+
+ROOT = Path(__file__).parents[2]
+LAUNCH = "-m", "paramserver.cli", "launch", "--program", "--processes", "2"
+
+
+def last_score(folder: Path, *arguments: str) -> float:
+    command = [sys.executable, *arguments]
+    done = subprocess.run(command, cwd=folder, env=subprocess_env(), capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "[rank" not in done.stderr
+    return float(done.stdout.split()[-1])
+
+
+def invented_ratings(folder: Path) -> str:
+    """Write files in the format of MovieLens. Each user and each film has a bias."""
+    rng = np.random.default_rng(0)
+    users, films = rng.integers(1, 200, (2, 20_000))
+    stars = np.clip(np.rint(3.5 + rng.normal(size=200)[users] + rng.normal(size=200)[films]), 1, 5)
+    np.savetxt(folder / "u.data", np.stack([users, films, stars, np.arange(len(users))], 1), "%d")
+    lines = [f"{film}|Title|" + "|".join(map(str, rng.integers(2, size=19))) for film in range(1, 200)]
+    (folder / "u.item").write_text("\n".join(lines), encoding="latin-1")
+    return str(folder)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("data", ["invented", "MovieLens"])
+def test_two_ranks_on_two_servers_reach_the_auc_of_the_plain_loop(tmp_path: Path, data: str) -> None:
+    folder = invented_ratings(tmp_path) if data == "invented" else os.environ.get("MOVIELENS")
+    if not folder:
+        pytest.skip("needs MovieLens 100k: set MOVIELENS")
+    project = Path(shutil.copytree(ROOT / "examples/recommender", tmp_path / "project"))
+    plain = last_score(project, "plain.py", folder)
+    assert plain > 0.75
+    for mode, margin in {"sync": 0.005, "async": 0.01}.items():
+        ours = last_score(project, *LAUNCH, "--servers", "2", "train.py", folder, "--mode", mode)
+        assert ours == pytest.approx(plain, abs=margin)
+
+
+@pytest.mark.ci
+def test_the_tutorial_trains_and_saves_its_model(tmp_path: Path) -> None:
+    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/pytorch.md").read_text(encoding="utf-8"), re.DOTALL)[0]
+    (tmp_path / "train.py").write_text(code, encoding="utf-8")
+    assert last_score(tmp_path, *LAUNCH, "train.py") > 0.95
+    assert (tmp_path / "model.pt").exists()
