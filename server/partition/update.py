@@ -266,7 +266,7 @@ def update_scalars(
 
     With `staleness_scaling` the learning rate is divided by 1 + delay, after Zhang et al., "Staleness-aware Async-SGD
     for Distributed Deep Learning", 2015. The last factor is 1 except for `ftrl`: its state assumes one learning rate
-    for all steps, so the gradient is scaled instead. `rule` is the optimizer of a table, which may not be the job's.
+    for all steps, so the gradient is scaled instead. `rule` is a table's optimizer, which can differ from the job's.
 
     Warning: if all delays are equal, this is the same as a smaller learning rate.
     """
@@ -310,7 +310,7 @@ def _to_change(pushed: Array, stored: Array, delay: int) -> None:
     The result lies between the two. After several pushes that began at the current θ, it is their mean, as in `sync`.
     """
     np.subtract(stored, pushed, out=pushed)
-    # Multiplying by the samples and dividing again rounds a value, so that a constant would drift.
+    # Multiplying by the samples and dividing again adds a rounding error, which would make a constant drift.
     pushed[np.abs(pushed) <= 2 * np.finfo(pushed.dtype).eps * np.abs(stored)] = 0
     pushed /= 1 + delay
 

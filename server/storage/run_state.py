@@ -49,7 +49,7 @@ def replace_state(state: Path, snapshots: Sequence[Snapshot], name: str = "") ->
 
 
 def write_name(directory: StateDirectory, snapshot: Snapshot, name: str) -> None:
-    """Save the name of a program's job with the coordinator's snapshot, which lacks it. Ranks find their job by it."""
+    """Save a program's job name beside the coordinator's snapshot, which lacks it. Ranks find their job by name."""
     if name and snapshot.job.program is not None:
         record = JobRecord(job_id=snapshot.job_id, name=name, key=ROOT, model=snapshot.job.task.use)
         JobRecords(directory).write([record])

@@ -109,7 +109,7 @@ class TableStore:
     ) -> TableRows | None:
         """Return the rows in a message that follows `received_rows` earlier ones; None if it is a duplicate.
 
-        With `has_state`, each row is followed by its values in all arrays of the state of its table's optimizer.
+        With `has_state`, each row is followed by its values in each state array of its table's optimizer.
 
         Raises:
             TensorError: if the rows are out of sequence or invalid.
@@ -221,7 +221,7 @@ class TableStore:
             gradient *= scale * staleness_factor * weight
             if factor != 1.0:
                 gradient *= factor
-            # The product would round a fixed rate, in a way that depends on the job's rate.
+            # Use a fixed rate directly, because the product's rounding error depends on the job's rate.
             rate = rule.learning_rate if rule.record.has_fixed_rate else info.learning_rate * ratio
             rows.update(keys, gradient, info._replace(learning_rate=rate))
         self._summed = None

@@ -77,7 +77,8 @@ def launch(
     ] = 0,
     module: Annotated[bool, typer.Option("-m", "--module", help="FILE is a module, as with python -m.")] = False,
     servers: Annotated[
-        int, typer.Option(min=1, max=MAX_PROCESSES, metavar="N", help="Programs: servers that share the parameters.")
+        int,
+        typer.Option(min=1, max=MAX_PROCESSES, metavar="N", help="Programs: divide the parameters among N servers."),
     ] = 1,
     server_per_machine: Annotated[
         bool, typer.Option("--server-per-machine", help="Job files, programs: run a server on every machine.")

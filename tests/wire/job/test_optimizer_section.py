@@ -87,7 +87,7 @@ def test_lbfgs_refuses_options_that_prevent_an_exact_full_batch_loss(section: st
         ({}, {"name": "ftrl", "weight_decay": 0.5}, "weight_decay = 0.5 has no meaning for ftrl"),
         ({}, {"name": "sgd", "schedule": "cosine"}, "unknown key 'optimizer.groups.0.schedule'"),
         ({}, {"name": "adam", "eps": 0.1}, "did you mean 'epsilon'? Allowed: average, beta1, beta2, epsilon, "),
-        ({}, {"name": "sgd", "average": True}, "average = true has no name"),
+        ({}, {"name": "sgd", "average": True}, "average = true cannot be combined with name"),
         ({"momentum": 0.9}, {"momentum": 0.5}, "momentum needs name"),
         ({"schedule": "cosine"}, {"name": "ftrl"}, "'cosine' with warmup_steps = 0 has no meaning for ftrl"),
         ({"warmup_steps": 3}, {"name": "ftrl"}, "warmup_steps = 3 has no meaning for ftrl"),

@@ -93,7 +93,7 @@ class Rank:
         world_size: the number of ranks; 0 if it is unknown.
         restarts: maximum number of restarts of each process.
         program: the processes that this rank runs instead of a worker.
-        is_on_one_machine: whether no other machine has to reach this rank's servers.
+        is_on_one_machine: whether all ranks run on this machine, so that its servers need only listen locally.
     """
 
     def __init__(

@@ -64,7 +64,7 @@ class ProgramVersion(NamedTuple):
 
     @property
     def state(self) -> Path:
-        """The state of its servers. Another number of servers replaces this folder."""
+        """The state of its servers. This folder is replaced when the number of servers changes."""
         return self.folder / STATE_FOLDER
 
     @property

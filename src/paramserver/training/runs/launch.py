@@ -211,7 +211,7 @@ def check_without_shared_disk(job: Job, run: Path) -> None:
     if job.server.durability == "log" and job.train.mode != "sync":
         raise RequestError(
             f"server.durability is 'log', but the machines do not share {run}, so acknowledged gradients would be "
-            "lost with one: put it on a shared disk, or leave out --server-per-machine and --servers"
+            "lost with a machine: put that folder on a shared disk, or leave out --server-per-machine and --servers"
         )
 
 

@@ -103,7 +103,7 @@ def launch_program(launch: Launch, command: Job, on_start: Callable[[], None], d
 
 
 def _start_servers(launch: Launch, leader: Leader, version: ProgramVersion, base: Path) -> None:
-    """Start the ranks of the launcher and the servers. Divide the saved state again if their number has changed."""
+    """Start the launcher's ranks and the servers. Repartition the saved state if the server count has changed."""
     leader.state = version.state.relative_to(launch.run)
     leader.needs_all_ranks = True
     if launch.has_followers and not launch.group:
@@ -224,7 +224,7 @@ def _wait_for_exits(
         version.note_running()
         wait_until(lambda: False, leader.check, _POLL_INTERVAL_S)
         if not leader.roster.is_open:
-            # A server was lost with its machine. All servers have started again, and all ranks have to.
+            # A server was lost with its machine. All servers have restarted, so all ranks must restart too.
             exits = {}
             copy.restore()
             leader.open_for_program()
@@ -253,5 +253,6 @@ def _check_can_finish(client: RunClient, ended_ranks: list[int]) -> None:
     if job.program is not None and job.program.has_ranks and is_blocked(job, len(ended_ranks)):
         raise JobFailed(
             f"rank {ended_ranks[0]} has exited before the end of the job, which cannot finish without it. Every rank "
-            "must run the loop `for step in server.steps()`, and leave it only with `break` or server.stop()"
+            "must run the loop `for step in server.steps()`, and leave it only with `break` or server.stop(). If you "
+            "have stopped and resumed the job from outside, repeat this command"
         )

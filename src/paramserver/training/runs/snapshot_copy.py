@@ -158,7 +158,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
             self.copy_now(status)
 
     def copy_now(self, status: Status) -> None:
-        """Copy the job's current state, whatever the budget allows, and log a failure. No copy may be in progress."""
+        """Copy the job's current state, regardless of the budget, and log any failure. No copy may be in progress."""
         if not status.version or (status.version, status.state) == self._last_copied_state:
             return
         self._is_cancelled = False

@@ -192,7 +192,7 @@ class TensorGroup(Section):
             # Either there is no name, or its field refuses it.
             return keys
         if keys.get("average") is True:
-            raise ValueError("average = true has no name: the tensors are not optimised")
+            raise ValueError("average = true cannot be combined with name: the tensors are not optimised")
         own = {key: value for key, value in keys.items() if key not in ("tensors", "average") and value is not None}
         fill_in_optimizer(own)
         return keys | OptimizerSection.model_validate(own).model_dump(exclude_unset=True)
@@ -263,7 +263,7 @@ class OptimizerSection(SettingsSection):
     decay_rate: float = setting(0.1, RESULT, JOB | PROGRAM | ALL_METHODS, SERVER, gt=0, le=1)
     #: `cosine`: the learning rate that is reached after the last step.
     final_learning_rate: float = setting(0.0, RESULT, JOB | PROGRAM | ALL_METHODS, SERVER, ge=0)
-    #: `piecewise`: pairs of a step and a factor of the learning rate. See docs/job-file.md#schedules.
+    #: `piecewise`: pairs of a step and a learning rate multiplier. See docs/job-file.md#schedules.
     points: Annotated[list[tuple[int, float]], BeforeValidator(_checked_points)] = setting(
         [], RESULT, JOB | PROGRAM | ALL_METHODS, SERVER, is_provisional=True, repr=False
     )
@@ -293,7 +293,7 @@ class OptimizerSection(SettingsSection):
             raise ValueError("schedule = 'piecewise' needs points, pairs of step and factor such as [[0, 1], [99, 0]]")
         if self.schedule == "piecewise" and self.warmup_steps:
             raise ValueError(
-                f"warmup_steps = {self.warmup_steps} has no meaning for schedule = 'piecewise': let the points rise"
+                f"warmup_steps = {self.warmup_steps} has no meaning for schedule = 'piecewise': use points instead"
             )
         if self.final_learning_rate > self.learning_rate:
             raise ValueError(
