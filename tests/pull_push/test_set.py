@@ -194,3 +194,19 @@ def test_repeat_false_and_backup_workers_are_refused_in_either_order(cluster: Cl
             connect(address, "job", workers=2, repeat=False)
         client.set("job", backup_workers=0)
         connect(address, "job", workers=2, repeat=False).close()
+
+
+def test_backup_workers_that_are_added_later_do_not_look_like_a_crash(address: str) -> None:
+    arguments = {"init": {"w": np.zeros(2)}, "tables": {"t": ps.Table(1)}, "workers": 2, "steps": 3}
+    with ps.connect(address, "late-backup", rank=0, **arguments) as slow:
+        steps = slow.steps()
+        next(steps)
+        slow.pull()
+        with ps.Client(address) as client:
+            client.set("late-backup", backup_workers=1)
+        with ps.connect(address, "late-backup", rank=1, **arguments) as fast:
+            for _ in fast.steps():
+                fast.push({"w": np.ones(2)})
+        slow.pull(rows={"t": [1]})
+        slow.pull(rows={"t": [1]})
+        assert not slow.is_withdrawn

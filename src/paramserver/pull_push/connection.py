@@ -194,7 +194,7 @@ class Connection:
         if rows is None:
             step = None if self._source.end is not None else self._step_with_current_theta()
             theta, version = self._result() if step is None else (step.theta, step.version)
-            self._check_version(version, step)
+            self._check_version(version)
             if step is not None and self._yielded_at is not None:
                 theta = theta | self._keep_old_values(step)
             return {name: theta[name].copy() for name in self._tensor_order}
@@ -205,15 +205,16 @@ class Connection:
         self._pulled_rows |= pulled
         return pulled
 
-    def _check_version(self, version: int, step: Step | None) -> None:
+    def _check_version(self, version: int) -> None:
         """Tell the program if it is about to get a different version of θ from the one that it last pulled."""
-        # `set` can add backup workers at any time, and θ then moves without this worker.
-        train = (self._job if step is None else step.job).train
-        if train.mode != "sync" or train.backup_workers:
+        if self._job.train.mode != "sync" or self._job.train.backup_workers:
             return
         earlier = self._returned_version
         self._returned_version = version
-        if earlier in (None, version):
+        if earlier is None or version == earlier:
+            return
+        if version > earlier and self._has_rank:
+            # θ advances without a rank only if `set` has added backup workers.
             return
         if self._yielded_at is None:
             self._returned_version = None
@@ -279,7 +280,7 @@ class Connection:
             if self._is_obsolete and (step := self._source.offered_step()) is None:
                 break
             if (rows := self._source.pull_rows(step, keys)) is not None:
-                self._check_version(step.version, step)
+                self._check_version(step.version)
                 return rows
             if self._is_obsolete:
                 self._source.next_step()
@@ -290,7 +291,7 @@ class Connection:
         rows, version = self._calls.read_rows(self._job_id, wanted)
         if version != self._result()[1]:
             raise JobFailed("the job has continued since this loop ended: get its current rows with ps.read")
-        self._check_version(version, None)
+        self._check_version(version)
         return rows
 
     def push(self, gradient: Named | None, samples: int = 1, loss: SupportsFloat | None = None) -> None:

@@ -201,9 +201,7 @@ class Run:
         if Path(path).suffix != ".safetensors":
             raise RequestError(f"the file {path} must end in .safetensors. For a .pt file, save model.state_dict()")
         if self._has_rank and self.rank:
-            raise RequestError(
-                f"rank {self.rank} cannot save, because all ranks would write {path}: check run.rank == 0"
-            )
+            raise RequestError(f"only rank 0 may save {path}: put the call under `if run.rank == 0`")
         if not self._has_server:
             raise RequestError("the temporary server has ended with the `with` block: call run.save inside the block")
         if not self._keep_theta():

@@ -64,6 +64,8 @@ class Tables:
         self._hooks: dict[str, list[Any]] = {}
         #: What each table's layers have instead: a stand-in for lookups, and an empty parameter that reveals misuse.
         self._replacements: dict[str, tuple[StandIn, nn.Parameter]] = {}
+        #: PyTorch's count of the edits to each original weight, when it was taken away.
+        self._edits: dict[str, int] = {}
         #: The keys and the rows of each lookup in the open step, by table; None between steps.
         self._lookups: dict[str, list[tuple[Keys, Tensor]]] | None = None
         #: Ascending keys and their rows, by table.
@@ -97,6 +99,7 @@ class Tables:
             marker = nn.Parameter(torch.empty(0, weight.table.dim, dtype=weight.parameter.dtype, device=self._device))
             weight.parameter.grad = None
             self._replacements[name] = stand_in, marker
+            self._edits[name] = weight.parameter._version
             self._hooks[name] = []
             for layer in weight.layers:
                 # Attribute access finds the stand-in first, and `parameters()` finds only the marker.
@@ -124,8 +127,9 @@ class Tables:
         """Raise `ModelError` if the loop has used or changed a weight in a way that the servers would never see."""
         for name, (stand_in, marker) in self._replacements.items():
             weight = self.weights[name]
-            if any(layer.weight is not stand_in for layer in weight.layers):
-                raise ModelError(f"the loop has replaced {name}, which is on the servers: set weights before connect")
+            is_edited = marker._version or weight.parameter._version != self._edits[name]
+            if is_edited or any(layer.weight is not stand_in for layer in weight.layers):
+                raise ModelError(f"the loop has changed {name}, which is on the servers: set weights before connect")
             if not (stand_in.requires_grad and marker.requires_grad and weight.parameter.requires_grad):
                 raise ModelError(f"{name} was frozen after connect: use a separate run for each phase")
             if marker.grad is not None or weight.parameter.grad is not None:
