@@ -25,7 +25,8 @@ class Run:
         step: the number of the current step, or of the last one. Use it instead of a counter of your own, which a
             restart would reset.
         workers: the number of ranks.
-        address, name: of the server and the job, for `paramserver.Client`.
+        address: the servers' address, for `paramserver.Client`.
+        name: the name of the job.
         server: the `Connection`, with the job's `warnings` and the `reason` why it has ended.
     """
 
