@@ -92,7 +92,8 @@ def test_killing_ranks_and_servers_changes_neither_the_result_nor_a_validation(
     "settings", [{"mode": "async"}, {"mode": "ssp", "staleness": 2}, {"backup_workers": 1}], ids=str
 )
 def test_other_modes_end_with_one_valid_result_on_all_ranks(cluster: Cluster, settings: dict[str, Any]) -> None:
-    ranks = Ranks(cluster, Servers(cluster, 2).addresses, noisy_loop, 3, **settings)
+    # With a backup worker, two ranks can finish before the third connects. `launch` also accepts an ended job.
+    ranks = Ranks(cluster, Servers(cluster, 2).addresses, noisy_loop, 3, finished_ok=True, **settings)
     first, *others = ranks.results()
     assert [largest_difference(first, other) for other in others] == [0, 0]
     assert first["head.1.running_var"].min() > 0
@@ -197,4 +198,6 @@ def leaves_early(job: dict[str, Any], **settings: Any) -> Any:
 def test_a_break_ends_the_job_with_one_result_although_the_others_do_not_wait(
     cluster: Cluster, address: str, settings: dict[str, Any]
 ) -> None:
-    assert largest_difference(*Ranks(cluster, address, leaves_early, 2, **settings).results()) == 0
+    # Rank 0 can end the job before rank 1 connects.
+    ranks = Ranks(cluster, address, leaves_early, 2, finished_ok=True, **settings)
+    assert largest_difference(*ranks.results()) == 0
