@@ -13,6 +13,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 from torch import nn  # noqa: E402
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper  # noqa: E402
 
 import paramserver as ps  # noqa: E402
 from paramserver.torch import connect, load  # noqa: E402
@@ -85,18 +86,34 @@ def test_rows_that_init_lacks_keep_the_values_of_the_model(job: dict[str, Any]) 
         assert torch.equal(model(torch.arange(4)), expected)
 
 
-def test_a_shared_layer_is_loaded_with_its_statistics(job: dict[str, Any], tmp_path: Path) -> None:
-    def towers() -> Any:
-        encoder = nn.BatchNorm1d(3)
-        return nn.Sequential(encoder, nn.Tanh(), encoder)
+def with_shared_layer() -> Any:
+    encoder = nn.BatchNorm1d(3)
+    return nn.Sequential(encoder, nn.Tanh(), encoder)
 
-    model = towers()
+
+def with_other_names_in_its_state_dict() -> Any:
+    return nn.Sequential(checkpoint_wrapper(nn.Linear(3, 3)), nn.BatchNorm1d(3))
+
+
+def with_sparse_and_expanded_buffers() -> Any:
+    model = nn.Linear(3, 1)
+    model.register_buffer("graph", torch.eye(3).to_sparse())
+    model.register_buffer("positions", torch.arange(3).expand(2, 3))
+    return model
+
+
+@pytest.mark.parametrize(
+    "create", [with_shared_layer, with_other_names_in_its_state_dict, with_sparse_and_expanded_buffers]
+)
+def test_an_unusual_module_is_loaded_as_it_was_trained(job: dict[str, Any], tmp_path: Path, create: Any) -> None:
+    model = create()
     with connect(model, steps=5, **job) as run:
         for _ in run.steps():
             model(3 * torch.randn(8, 3)).sum().backward()
             run.push()
         run.save(tmp_path / "model.safetensors")
-    assert largest_difference(load(tmp_path / "model.safetensors", towers()).state_dict(), model.state_dict()) == 0
+    loaded = load(tmp_path / "model.safetensors", create())
+    torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
 def test_more_epochs_extend_a_job_and_the_same_number_only_loads_its_result(job: dict[str, Any]) -> None:

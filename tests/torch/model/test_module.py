@@ -16,6 +16,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper  # noqa: E402
 from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler  # noqa: E402
 
 import paramserver as ps  # noqa: E402
@@ -469,6 +470,12 @@ def test_anything_that_would_be_lost_is_refused_by_name() -> None:
     module.training_step = lambda batch, _: LOSS(module(batch[0]), batch[1])
     with pytest.raises(ps.RequestError, match="training_step of Lightning is not called here"):
         ps.train(module, (IMAGES, LABELS), loss=None, workers=0)
+
+
+def test_a_module_whose_state_dict_renames_a_parameter_is_refused() -> None:
+    module = torch.nn.Sequential(checkpoint_wrapper(torch.nn.Linear(3, 1)))
+    with pytest.raises(ps.ModelError, match=r"state_dict has no 0\._checkpoint_wrapped_module\.weight"):
+        ps.train(module, (torch.ones(8, 3), torch.ones(8, 1)), loss=torch.nn.MSELoss(), epochs=1, workers=0)
 
 
 def test_several_gpus_are_assigned_round_robin(monkeypatch: pytest.MonkeyPatch) -> None:

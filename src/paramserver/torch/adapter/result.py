@@ -15,7 +15,7 @@ from paramserver.torch.adapter.tables import check_own_weights
 from paramserver.torch.model.embeddings.export import with_whole_weights
 from paramserver.torch.model.embeddings.weights import check_meta_tensors, sparse_weights
 from paramserver.torch.model.layers import without_compiler
-from paramserver.torch.model.state import saved_tensors, trained_copy
+from paramserver.torch.model.state import trained_copy
 from paramserver.training.directory.files import PROGRAMS_FOLDER
 from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.tensors.embeddings import load_tensors, read_initial_rows_metadata, tensor_names, without_tables
@@ -53,7 +53,7 @@ def load_result(file: Path, model: Any) -> torch.nn.Module:
         seed, scales = read_initial_rows_metadata(view_tensors(content)[1])
     except (OSError, ValueError) as error:
         raise RequestError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from None
-    tensors = saved_tensors(module)
+    tensors = _tensors(module)
     with unchanged(theta.values()):
         for name in scales.keys() & tensors.keys():
             keys, rows = (theta[each] for each in tensor_names(name))
@@ -71,8 +71,13 @@ def load_result(file: Path, model: Any) -> torch.nn.Module:
         return trained_copy(module, theta, seed, scales).eval()
 
 
+def _tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    # θ uses these names. Those in `state_dict` can differ, for example under `checkpoint_wrapper`.
+    return dict(module.named_parameters()) | dict(module.named_buffers())
+
+
 def _check_fit(module: torch.nn.Module, theta: dict[str, Array], file: Path) -> None:
-    tensors = saved_tensors(module)
+    tensors = _tensors(module)
     on_meta = [name for name, weight in sparse_weights(module).items() if not weight.is_whole]
     shapes = {name: values.shape for name, values in without_tables(theta, on_meta).items()}
     for name in on_meta:

@@ -34,7 +34,7 @@ from paramserver.torch.model.objective import Objective, as_numpy, output_tensor
 from paramserver.torch.model.outputs import THRESHOLDS, probabilities_of
 from paramserver.torch.model.placement import OnDevice, is_like, running_statistics, theta_tensors
 from paramserver.torch.model.random_numbers import seeded
-from paramserver.torch.model.state import restore_untrained, state_of, trained_copy
+from paramserver.torch.model.state import check_state_names, restore_untrained, state_of, trained_copy
 from paramserver.torch.model.table_batches import table_inputs, table_labels
 from paramserver.torch.model.vmap import stacked_gradients
 from paramserver.wire.errors import ModelError, NotFinite
@@ -59,7 +59,8 @@ class TorchModule(FrameworkModel):
         metrics: named functions that score validation and test data, given all outputs and all targets.
 
     Raises:
-        ModelError: if the module has a tensor without values that is not an embedding table.
+        ModelError: if the module has a tensor without values that is not an embedding table, or its `state_dict`
+            renames a parameter.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class TorchModule(FrameworkModel):
     ) -> None:
         check_not_loaded(without_compiler(module))
         check_meta_tensors(without_compiler(module))
+        check_state_names(without_compiler(module))
         self._module = module
         self._objective = Objective(loss, amp, metrics)
         self._device = device

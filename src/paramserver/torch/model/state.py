@@ -26,6 +26,17 @@ from paramserver.wire.tensors.embeddings import PLACEHOLDER, tensor_names, versi
 STEP_COUNTER_NAME = "num_batches_tracked"
 
 
+def check_state_names(module: torch.nn.Module) -> None:
+    """Raise `ModelError` if the `state_dict` lacks a trained parameter's name, so that `state_of` would lose it."""
+    names = module.state_dict(keep_vars=True).keys()
+    for name, parameter in module.named_parameters():
+        if parameter.requires_grad and name not in names:
+            raise ModelError(
+                f"the module's state_dict has no {name}, so the result would lack that parameter: remove the wrapper "
+                "or hook that renames it. Instead of checkpoint_wrapper, call torch.utils.checkpoint in forward()"
+            )
+
+
 def state_of(module: torch.nn.Module, theta: Mapping[str, NDArray[Any]], steps: int) -> Params:
     """Return the `state_dict` of a module after these steps, as arrays.
 
@@ -71,23 +82,26 @@ def trained_copy(
 
     `scales` gives the `Table.scale` that each table was trained with, in case the module's own value differs.
     """
-    state = state_of(module, theta, 0)
-    trained = copy_without_rows(module, sparse_weights(module))
+    tables = sparse_weights(module)
+    trained = copy_without_rows(module, tables)
+    for name, tensor in (*trained.named_parameters(), *trained.named_buffers()):
+        if name in theta and name not in tables:
+            assign(tensor, np.asarray(theta[name]))
     for name, weight in sparse_weights(trained).items():
         dtype = weight.parameter.dtype
         if weight.is_whole:
             parameter = torch.nn.Parameter(torch.empty(weight.parameter.shape, dtype=dtype, device=_device(module)))
+            assign(parameter, np.asarray(_whole_weight(name, weight, theta)))
             for layer in weight.layers:
                 layer.weight = parameter
             continue
         declared = replace(weight.table, scale=(scales or {}).get(name, weight.table.scale))
-        table = with_stored_tables({name: declared}, state, seed)[name]
+        table = with_stored_tables({name: declared}, theta, seed)[name]
         stand_in = StandIn(name, weight, _device(module), partial(read_rows, table, dtype))
         for layer in weight.layers:
             # Make it a plain attribute, so that `to(device)`, `parameters` and `state_dict` still work.
             del layer.weight
             layer.weight = stand_in
-    set_state(trained, state)
     return trained
 
 
