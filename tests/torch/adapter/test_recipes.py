@@ -253,6 +253,50 @@ def one_cycle(job: Job) -> tuple[Any, Any]:
     return model, plain
 
 
+@torch.no_grad()
+def roll_out(policy: Any, places: Any, generator: Any) -> tuple[Any, Any]:
+    """Agents walk along a line, and are rewarded for approaching the origin. Return their new places and the data."""
+    rollout = []
+    for _ in range(8):
+        odds = policy(places).log_softmax(1)
+        actions = torch.multinomial(odds.exp(), 1, generator=generator)
+        moved = places + 0.2 * actions - 0.1
+        rollout.append((places, actions, odds.gather(1, actions), places.abs() - moved.abs()))
+        places = moved
+    return places, TensorDataset(*map(torch.cat, zip(*rollout, strict=True)))
+
+
+def reinforcement(job: Job) -> tuple[Any, Any]:
+    """Proximal policy optimisation. Each rank has its own agents, and uses each of their rollouts for four steps."""
+    model, plain = with_copy(nn.Sequential(nn.Linear(1, 16), nn.Tanh(), nn.Linear(16, 2)))
+
+    def batches_of(policy: Any, rank: int) -> Iterator[Any]:
+        generator = torch.Generator().manual_seed(rank)
+        places = torch.randn(4 + 4 * rank, 1, generator=generator).double()
+        while True:
+            places, rollout = roll_out(policy, places, generator)
+            for _ in range(2):
+                yield from DataLoader(rollout, len(rollout) // 2, shuffle=True, generator=generator)
+
+    def loss_of(policy: Any, seen: Any, actions: Any, odds: Any, rewards: Any) -> Any:
+        ratio = (policy(seen).log_softmax(1).gather(1, actions) - odds).exp()
+        return -torch.min(ratio * rewards, ratio.clamp(0.8, 1.2) * rewards).mean()
+
+    optimizer = torch.optim.Adam(plain.parameters(), lr=0.05, eps=1e-5)
+    sources = [batches_of(plain, rank) for rank in range(job["workers"])]
+    for _ in range(16):
+        optimizer.zero_grad()
+        loss_of(plain, *map(torch.cat, zip(*map(next, sources), strict=True))).backward()
+        optimizer.step()
+    with connect(model, steps=16, optimizer="adam", learning_rate=0.05, epsilon=1e-5, **job) as run:
+        batches = batches_of(model, run.rank)
+        for _ in run.steps():
+            batch = next(batches)
+            loss_of(model, *batch).backward()
+            run.push(samples=len(batch[0]))
+    return model, plain
+
+
 def compare(job: Job, recipe: str) -> float:
     model, plain = globals()[recipe](job)
     return largest_difference(model.state_dict(), plain.state_dict())
@@ -269,6 +313,7 @@ def compare(job: Job, recipe: str) -> float:
         (mixup, 1, 1e-12),
         (transformer, 3, 1e-12),
         (one_cycle, 2, 1e-12),
+        (reinforcement, 2, 1e-12),
     ],
 )
 def test_a_recipe_equals_its_plain_loop(
