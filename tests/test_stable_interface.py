@@ -37,7 +37,7 @@ RECORD = Path(__file__).with_name("stable_interface.txt")
 
 #: Arguments and attributes of stable names that docs/stability.md calls provisional.
 PROVISIONAL_MEMBERS = {"dashboard", "privacy", "saved", "with_classes", "with_columns", "sends_files"}
-PROVISIONAL_MEMBERS |= {"fingerprint", "is_withdrawn", "Connection.checkpoint"}
+PROVISIONAL_MEMBERS |= {"fingerprint", "is_withdrawn", "Connection.checkpoint", "Connection.version"}
 #: Users get these objects from paramserver, and never call their constructors.
 RETURNED_CLASSES = {"Connection", "Result", "TrainedModel", "Update"}
 STATUS_FIELDS = "job_id", "name", "state", "reason", "warnings", "step", "version", "loss"

@@ -119,6 +119,14 @@ class Connection:
         """Why the result may be poor, such as a divergence; empty until the job has ended. They are also logged."""
         return [] if self._source.end is None else [*self._source.end.warnings]
 
+    @property
+    def version(self) -> int | None:
+        """The version of θ that was pulled since the last push; None if nothing was, or if θ may move between pulls.
+
+        θ stands still only in mode sync without backup workers.
+        """
+        return self._returned_version
+
     def steps(self) -> Iterator[int]:
         """Yield the number of each step that the server asks for, until the job has ended and its result is saved.
 

@@ -21,6 +21,7 @@ from paramserver.torch import connect, load  # noqa: E402
 from tests.support.processes.cluster import Cluster  # noqa: E402
 from tests.support.processes.servers import Servers  # noqa: E402
 from tests.support.processes.torch_ranks import Ranks, die, largest_difference, pause  # noqa: E402
+from tests.support.storage.file_size_limit import resource_limit  # noqa: E402
 from tests.support.workloads.recommender import Recommender, ratings  # noqa: E402
 
 
@@ -180,6 +181,21 @@ def test_after_a_crash_save_writes_the_validated_model_or_nothing(cluster: Clust
             run.stop()
     assert file.exists() == is_guarded
     assert not is_guarded or largest_difference(load(file, model).state_dict(), model.state_dict()) == 0
+
+
+def test_save_keeps_its_earlier_file_if_a_full_disk_has_let_a_crash_undo_the_model(cluster: Cluster) -> None:
+    servers, model, file = Servers(cluster, 1, keep=True), Recommender(), cluster.folder / "saved/best.safetensors"
+    file.parent.mkdir()
+    job = {"address": servers.addresses, "name": "a", "rank": 0, "workers": 1}
+    with pytest.raises(ps.RolledBack, match="was not written"), connect(model, ratings(), epochs=4, **job) as run:  # noqa: PT012
+        run.save(file)
+        file.write_bytes(b"the earlier file")
+        resource_limit(servers.coordinator.process.pid, 100)
+        until_epoch_1_has_ended(run, model)
+        assert run.should_validate
+        servers.kill(0)
+        run.save(file)
+    assert [each.read_bytes() for each in file.parent.iterdir()] == [b"the earlier file"]
 
 
 def leaves_early(job: dict[str, Any], **settings: Any) -> Any:

@@ -162,6 +162,18 @@ def test_validation_in_training_mode_gets_a_warning(job: dict[str, Any], caplog:
     assert [each.getMessage().count("Call model.eval()") for each in caplog.records] == [1]
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script.*")
+def test_a_sparse_embedding_that_is_not_a_table_gets_one_warning(
+    job: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    model = torch.jit.script(nn.Embedding(9, 3, sparse=True))
+    with connect(model, steps=3, **job) as run:
+        for _ in run.steps():
+            model(IDS).sum().backward()
+            run.push()
+    assert ["is not a table" in each.getMessage() for each in caplog.records] == [True]
+
+
 class ShufflesInPlace:
     def __init__(self) -> None:
         self.batches = [[row, row + 1] for row in range(0, 20, 2)]

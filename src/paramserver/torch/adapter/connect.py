@@ -117,10 +117,7 @@ def connect(
         dense.watch(stack)
         stack.callback(tables.close)
         tables.attach(server)
-        is_sync = settings.get("mode", "sync") == "sync" and not settings.get("backup_workers")
-        run = Run(
-            server, dense, tables, batches, seed, is_sync, chosen_address(address), chosen_name(settings.get("name"))
-        )
+        run = Run(server, dense, tables, batches, seed, chosen_address(address), chosen_name(settings.get("name")))
         if is_alone:
             stack.callback(run._forget_server)
         try:

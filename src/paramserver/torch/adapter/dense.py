@@ -179,6 +179,12 @@ class Dense:
                 self._warn_once("%s has no gradient. Unlike in PyTorch, momentum and weight decay still move it", name)
                 gradient[name] = np.zeros_like(self._theta[name])
                 continue
+            if values.is_sparse:
+                self._warn_once(
+                    "%s has a sparse gradient, but is not a table, so all its rows are sent and updated in each step. "
+                    "To make it a table, use an nn.Embedding with sparse=True, outside TorchScript",
+                    name,
+                )
             computed, version = self._computed.get(name, (values, values._version))
             if computed is not values or version != values._version:
                 self._warn_once(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +38,6 @@ class Run:
         tables: Tables,
         batches: Batches | None,
         seed: int,
-        is_sync: bool,
         address: Server,
         name: str,
     ) -> None:
@@ -47,7 +47,6 @@ class Run:
         self._tables = tables
         self._batches = batches
         self._seed = seed
-        self._is_sync = is_sync
         self.address = address
         self.name = name
         self._has_rank = server.rank is not None
@@ -58,6 +57,8 @@ class Run:
         self._numbers = server.steps()
         #: The step whose θ is in the model; None once the job has ended.
         self._next: int | None = None
+        #: The version of the θ in the model; None if the other ranks do not wait for this one.
+        self._version: int | None = None
         #: The rows of the open step; None between steps.
         self._samples: int | None = None
         #: The epoch that `epochs` has yielded, until `batches` has finished it.
@@ -83,7 +84,7 @@ class Run:
 
     def _keep_theta(self) -> bool:
         """Protect the model's θ against a crash of a server, and return False if it is too late."""
-        if self._is_sync and self._next not in (None, self._saved_step):
+        if self._version is not None and self._next not in (None, self._saved_step):
             if not self.server.checkpoint():
                 return False
             self._saved_step = self._next
@@ -113,7 +114,7 @@ class Run:
         epoch = self._epoch
         if epoch is None:
             raise RequestError("call run.batches() once in each pass of `for epoch in run.epochs()`")
-        if not self._is_sync and self._next is not None:
+        if self._version is None and self._next is not None:
             # θ has moved while this rank was validating.
             self._dense.check_unchanged()
             self._dense.load(self.server.pull())
@@ -197,7 +198,8 @@ class Run:
 
         Raises:
             RequestError: if the file has another extension, or cannot be written. Any existing file is kept.
-            RolledBack: if a crash of a server has just undone the model's θ. `should_validate` prevents this.
+            RolledBack: if a crash of a server has just undone the model's θ. `should_validate` prevents this,
+                if the servers can write a snapshot.
         """
         if Path(path).suffix != ".safetensors":
             raise RequestError(f"the file {path} must end in .safetensors. For a .pt file, save model.state_dict()")
@@ -205,20 +207,34 @@ class Run:
             raise RequestError(f"only rank 0 may save {path}: put the call under `if run.rank == 0`")
         if not self._has_server:
             raise RequestError("the temporary server has ended with the `with` block: call run.save inside the block")
-        if not self._keep_theta():
+        if not (self._keep_theta() and self._write_theta(Path(path))):
             raise RolledBack(f"a server has crashed and lost the model's θ, so {path} was not written: {CRASH_ADVICE}")
+
+    def _write_theta(self, path: Path) -> bool:
+        """Write the servers' θ, unless it is older than the model's. A crash can cause this if snapshots fail."""
         # Most loops never need the client, which takes a while to import.
         from paramserver.training.client import Client
 
-        with Client(self.address, math.inf) as client:
-            client.pull(self.name, file=path)
+        draft = path.with_suffix(".unfinished.safetensors")
+        try:
+            with Client(self.address, math.inf) as client:
+                version = client.pull(self.name, file=draft)[1]
+            if self._version is not None and version < self._version:
+                return False
+            draft.replace(path)
+        except OSError as error:
+            raise RequestError(f"{path}: cannot be written: {error.strerror or error}") from None
+        finally:
+            with suppress(OSError):
+                draft.unlink()
+        return True
 
     def _forget_server(self) -> None:
         self._has_server = False
 
     def _leave(self) -> None:
         """End a block that may have left its loop early, with one version of θ in the model."""
-        if self._batches is not None and self._has_begun and self._next is not None and not self._is_sync:
+        if self._batches is not None and self._has_begun and self._next is not None and self._version is None:
             # The other ranks would keep changing θ. In sync, they wait until the connection stops the job.
             self._dense.check_unchanged()
             self.stop(f"rank {self.rank} left its loop")
@@ -243,6 +259,7 @@ class Run:
         self._tables.end_step()
         self._next = next(self._numbers, None)
         self._dense.load(self.server.pull())
+        self._version = self.server.version
         if self._next is None:
             self._tables.write_back()
 
