@@ -17,6 +17,7 @@ from paramserver.models.loading.error_text import safe_error_text
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import ColumnChoice, clean_names
 from paramserver.tabular.columns.column_types import ColumnConverter
+from paramserver.tabular.readers.tables.arrow_threads import TrackedStream, tracked
 from paramserver.tabular.readers.tables.column_table import ColumnTable, TableFile
 from paramserver.tabular.readers.tables.csv_dialect import (
     NUMBER,
@@ -153,7 +154,7 @@ class CsvFile(TableFile):
             "parse_options": arrow_csv.ParseOptions(
                 delimiter=dialect.delimiter,
                 newlines_in_values=True,
-                invalid_row_handler=lambda row: "error" if row.text.strip() else "skip",
+                invalid_row_handler=tracked(lambda row: "error" if row.text.strip() else "skip"),
             ),
             "convert_options": arrow_csv.ConvertOptions(
                 column_types=dict.fromkeys(read, pa.string()),
@@ -162,7 +163,7 @@ class CsvFile(TableFile):
                 strings_can_be_null=True,
             ),
         }
-        with arrow_csv.open_csv(content, **options) as reader:
+        with arrow_csv.open_csv(TrackedStream(content), **options) as reader:
             while batches := [*islice(reader, BLOCK_BYTES // block_bytes)]:
                 yield pa.Table.from_batches(batches).rename_columns([*read.values()])
 

@@ -22,6 +22,7 @@ from paramserver.models.files.data_file import DataFile
 from paramserver.models.loading.error_text import safe_repr
 from paramserver.system.cores import usable_cores
 from paramserver.tabular.columns.cells import to_numpy, to_plain_array
+from paramserver.tabular.readers.tables.arrow_threads import tracked
 from paramserver.tabular.readers.tables.file_table import FileTable, ParseAgain
 from paramserver.tabular.readers.tables.pieces import Piece
 from paramserver.tabular.readers.tables.streams import open_content
@@ -180,7 +181,7 @@ def parse(text: bytes) -> Rows | None:
     pairs = b"\n-1:".join([b"index:value", *lines]).translate(_SPACES_TO_LINES) + b"\n"
     try:
         table = arrow_csv.read_csv(
-            pa.py_buffer(pairs),
+            pa.py_buffer(tracked(memoryview(pairs))),
             read_options=arrow_csv.ReadOptions(use_threads=False),
             parse_options=arrow_csv.ParseOptions(delimiter=":", quote_char=False),
             convert_options=arrow_csv.ConvertOptions(
