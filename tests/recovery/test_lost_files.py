@@ -13,6 +13,7 @@ import pytest
 import paramserver as ps
 from paramserver.server.storage.skipped import skipped_files
 from paramserver.snapshots.files import snapshot_files
+from paramserver.snapshots.snapshot import read_metadata
 from tests.support.processes.cluster import Cluster, until
 from tests.support.processes.servers import Servers, kill
 from tests.support.storage.disk_faults import flip, missing, unreadable
@@ -113,12 +114,18 @@ def test_a_damaged_snapshot_that_the_log_makes_up_for_leaves_no_warning(
     assert "fell back" not in caplog.text
 
 
-def test_a_run_directory_keeps_the_warning_of_a_fallback(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_run_directory_keeps_the_warning_of_a_fallback(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # As on a busy machine, a run checks after every step whether a snapshot is due.
+    monkeypatch.setattr("paramserver.training.in_process.client.UPDATE_INTERVAL_S", 0)
     x = np.linspace(-1, 1, 20).reshape(-1, 1)
     train = partial(ps.train, "linear_regression", (x, 2 * x[:, 0]), run=tmp_path / "run", workers=0, optimizer="sgd")
     train(steps=3)
     train(steps=6)
-    flip(snapshot_files(tmp_path / "run" / "state")[-1])
+    files = snapshot_files(tmp_path / "run" / "state")
+    assert [read_metadata(file)["engine"]["version"] for file in files] == [3, 6]
+    flip(files[-1])
     for read in (partial(train, steps=9), partial(train, steps=9), partial(ps.load, tmp_path / "run")):
         caplog.clear()
         read()

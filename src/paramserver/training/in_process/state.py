@@ -52,10 +52,13 @@ class InProcessState:
             # Fold the server's log into a snapshot and delete it. This process writes no log, so it would leave a gap.
             directory.save(snapshot)
             remove_segments(directory.path)
+        if snapshot.parameters is not None:
+            # A snapshot right after the restart would only replace one of the few older ones that are kept.
+            self._due_at = time.monotonic() + snapshot.job.server.snapshot_interval_s()
         return snapshot
 
     def save_if_due(self, controller: Controller) -> None:
-        """Take a snapshot at the start, at regular intervals, and at the end. Call this between events."""
+        """Take a snapshot at the start of a new job, at intervals, and at the end. Call this between events."""
         if controller.engine.ended or time.monotonic() >= self._due_at:
             self.save(controller)
 
