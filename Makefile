@@ -151,7 +151,7 @@ windows: $(call with,test) .venv-windows/.ready ## smoke tests on Python for Win
 	PYTHON=$(BIN)/python tests/platforms/set_up_wine.sh .venv-windows
 	touch $@
 
-gpu: $(call with,test pytorch) ## train scripts on NVIDIA GPUs: a device for each process, and the same bits after a kill
+gpu: $(call with,test pytorch) ## train PyTorch loops and modules on NVIDIA GPUs: a device for each process, and the same bits after a kill
 	@$(BIN)/python -c 'import torch; exit(not torch.cuda.is_available())' \
 	    || { echo "make gpu needs an NVIDIA GPU, and PyTorch sees none here. No test has run." >&2; exit 1; }
 	$(BIN)/python -m pytest -ra -m gpu tests/torch

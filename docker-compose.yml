@@ -30,7 +30,6 @@ services:
       - key:/job/key:ro
       - &folder { type: bind, source: "${FOLDER:-./examples}", target: /job/folder, read_only: true }
       - /job/cache
-    shm_size: 2g # for PyTorch's DataLoader
     init: true
     restart: unless-stopped
     attach: false

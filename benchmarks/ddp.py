@@ -29,7 +29,7 @@ from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 
 LOOP = str(ROOT / "benchmarks/ddp_loop.py")
-LAUNCH = [sys.executable, "-m", "paramserver.cli", "launch", "--program"]
+LAUNCH = [sys.executable, "-m", "paramserver.cli", "launch"]
 
 
 class SetUp(NamedTuple):

@@ -12,7 +12,6 @@ import time
 
 import numpy as np
 
-from paramserver.server.controller.controller import Controller
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.status import describe
@@ -67,7 +66,7 @@ class Crowd:
 
     def round(self) -> None:
         """Let the workers complete a step, with its validation."""
-        assert isinstance(self.jobs.controller, Controller)
+        assert self.jobs.controller is not None
         engine = self.jobs.controller.engine
         step = min(engine.clocks) + 1
         while (engine.validation.state.step if self._job.data.sites else min(engine.clocks)) < step:

@@ -1,4 +1,4 @@
-"""Selects the project files that are uploaded with a job."""
+"""Selects the project files that are uploaded with a job, or sent to the hosts of a program."""
 
 from __future__ import annotations
 
@@ -6,18 +6,20 @@ import hashlib
 import logging
 import os
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from fnmatch import fnmatch
 from glob import glob
 from itertools import accumulate, groupby, islice
 from pathlib import Path
+from typing import NamedTuple
 
 from paramserver.client.gitignore import IgnoreRule, ignored_by_git, is_excluded, read_rules
 from paramserver.client.progress.words import size
 from paramserver.models.files.archive import is_sendable_path, pack
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES, RETURNED_FOLDER, list_names
+from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES, list_names
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.section import is_custom
@@ -42,6 +44,15 @@ _KEY_NAMES = ("key", "*[._-]key", "*.pem", "*.crt", "id_rsa*", "id_ecdsa*", "id_
 _SPECIAL_FOLDER_MARKERS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "address"), ("job.json", "lock"))
 
 
+class _Selection(NamedTuple):
+    """The files to send, and the reason for excluding each other file or folder."""
+
+    files: set[str]
+    excluded: dict[str, str]
+    #: How the files exceed the limits of an archive; empty if they do not.
+    excess: str = ""
+
+
 def with_project(job: Job) -> Job:
     """Return the job with an archive of its folder as it is now, see docs/machines.md#send-your-files-with-a-job.
 
@@ -49,25 +60,56 @@ def with_project(job: Job) -> Job:
     job file in a folder that is too large. A job with sites or privacy takes only its code.
 
     Raises:
-        RequestError: if a script's folder is too large, the code contains the user's key, or a file cannot be read.
+        RequestError: if the code contains the user's key, or a file cannot be read.
     """
     folder = job.folder.resolve()
-    try:
-        code = _find_code_files(job, folder)
+    names = job.task.use, *custom_methods(job).values(), *_data_file_names(job)
+    with _sending_errors():
+        code = _find_code_files([name.rpartition(":")[0] for name in names], folder)
         # Send nothing if only the workers have the model's code, because they must then run it in their own folders.
-        files, excluded = _choose_files(job, folder, code) if code or not is_custom(job.task.use) else (code, {})
-        if with_keys := _find_files_with_keys(folder, files, code):
-            files = files - with_keys
-            excluded = excluded | dict.fromkeys(with_keys, "it contains your key")
-        if not files:
-            return job.with_archive("", b"")
-        data = pack(folder, files, excluded)
+        selection = _choose_files(job, folder, code) if code or not is_custom(job.task.use) else _Selection(set(), {})
+        data = _pack(folder, code, selection)
+    return job.with_archive(hashlib.sha256(data).hexdigest() if data else "", data)
+
+
+def pack_program(folder: Path, origins: Sequence[str]) -> bytes:
+    """Return an archive of a program's folder as it is now. `origins` name the program, as for `sources_of`.
+
+    A program in the home directory takes only its code.
+
+    Raises:
+        RequestError: if the folder is too large, the code contains the user's key, or a file cannot be read.
+    """
+    folder = folder.resolve()
+    with _sending_errors():
+        code = _find_code_files(origins, folder)
+        if is_home := _is_home(folder):
+            log.warning("%s is not the folder of one project, so only the program and what it imports are sent", folder)
+        selection = _select(folder, code, [] if is_home else None, set())
+        if selection.excess:
+            raise RequestError(selection.excess)
+        data = _pack(folder, code, selection)
+    if large := [name for name, why in selection.excluded.items() if why == _TOO_LARGE_REASON]:
+        log.warning("too large to send, so hosts need their own copy: %s", printable(list_names(large)))
+    return data
+
+
+@contextmanager
+def _sending_errors() -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         raise RequestError(f"the files of the job cannot be sent: {error}") from None
+
+
+def _pack(folder: Path, code: set[str], selection: _Selection) -> bytes:
+    """Return an archive of the selected files that do not contain the user's key; empty if there are none."""
+    with_keys = _find_files_with_keys(folder, selection.files, code)
+    if not (files := selection.files - with_keys):
+        return b""
+    data = pack(folder, files, selection.excluded | dict.fromkeys(with_keys, "it contains your key"))
     log.warning("sending from %s (%s): %s", folder, size(len(data)), printable(_describe_files(files)))
-    if job.is_script and (large := [name for name, why in excluded.items() if why == _TOO_LARGE_REASON]):
-        log.warning("too large to send, so workers need their own copy: %s", printable(list_names(large)))
-    return job.with_archive(hashlib.sha256(data).hexdigest(), data)
+    return data
 
 
 def _describe_files(files: set[str]) -> str:
@@ -93,14 +135,8 @@ def _find_files_with_keys(folder: Path, files: set[str], code: set[str]) -> set[
     return with_keys
 
 
-def _find_code_files(job: Job, folder: Path) -> set[str]:
-    """Return the files in the folder that the job names as code, and those that they import."""
-    if job.script is not None:
-        origins = [job.task.use, job.script.module]
-    else:
-        origins = [
-            name.rpartition(":")[0] for name in (job.task.use, *custom_methods(job).values(), *_data_file_names(job))
-        ]
+def _find_code_files(origins: Sequence[str], folder: Path) -> set[str]:
+    """Return the files in the folder that these files or modules consist of, and those that they import."""
     code = set()
     for file in {each.file for origin in origins if origin for each in sources_of(origin, folder).values()}:
         name = _relative_name(folder, file)
@@ -139,37 +175,42 @@ def _files_at(path: Path) -> Iterator[Path]:
     return filter(os.path.isfile, path.rglob("*") if os.path.isdir(path) else [path])
 
 
-def _choose_files(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dict[str, str]]:
-    """Return the files to upload, and the reason for excluding each other file or folder."""
+def _choose_files(job: Job, folder: Path, code: set[str]) -> _Selection:
+    """Return the first selection that fits the limits: the whole folder, the files that the job names, or its code."""
     matches = {name: _matching_names(folder, name) for name in _data_file_names(job)}
     named = [each for names in matches.values() for each in names]
     if job.data.sites or job.privacy is not None:
-        return code, dict.fromkeys(named, "a job with sites or privacy never sends data")
+        return _Selection(code, dict.fromkeys(named, "a job with sites or privacy never sends data"))
     large: set[str] = set()
     for name, names in matches.items():
         if _are_too_large(folder, names, MAX_PROJECT_BYTES if name == job.task.start else MAX_FILE_BYTES):
             large.update(names)
-    is_home = Path(os.path.expanduser("~")).resolve().is_relative_to(folder)
-    if is_home and job.is_script:
-        log.warning("%s is not the folder of one project, so only the script and what it imports are sent", folder)
-    # Use the first selection that fits the limits: the whole folder, then only the files that the job names.
-    for only in (None, named) if code and not is_home else (named,):
-        reasons = dict(islice(_walk(folder, "", ignored_by_git(folder, only), [], only, large), 2 * MAX_PROJECT_FILES))
-        files = code | {name for name, why in reasons.items() if not why}
-        sizes = {name: (folder / name).stat().st_size for name in files}
-        if (
-            len(reasons) < 2 * MAX_PROJECT_FILES
-            and len(sizes) <= MAX_PROJECT_FILES
-            and sum(sizes.values()) <= MAX_PROJECT_BYTES
-        ):
-            return {*sizes}, {name: why for name, why in reasons.items() if why and name not in code}
-        if job.is_script:
-            raise RequestError(_too_large_message(folder, sizes))
-        if only is None:
-            log.warning("%s. This job takes only the files that it names or imports", _too_large_message(folder, sizes))
-    return code, dict.fromkeys(
-        named, f"the data has more than {MAX_PROJECT_FILES} files or {MAX_PROJECT_BYTES // 10**6} MB"
-    )
+    if code and not _is_home(folder):
+        whole = _select(folder, code, None, large)
+        if not whole.excess:
+            return whole
+        log.warning("%s. This job takes only the files that it names or imports", whole.excess)
+    selection = _select(folder, code, named, large)
+    if not selection.excess:
+        return selection
+    why = f"the data has more than {MAX_PROJECT_FILES} files or {MAX_PROJECT_BYTES // 10**6} MB"
+    return _Selection(code, dict.fromkeys(named, why))
+
+
+def _is_home(folder: Path) -> bool:
+    """Return whether a folder is the user's home directory, or contains it."""
+    return Path(os.path.expanduser("~")).resolve().is_relative_to(folder)
+
+
+def _select(folder: Path, code: set[str], only: list[str] | None, large: set[str]) -> _Selection:
+    """Select the code, and the other files that may be sent: those in `only`, or all if that is None."""
+    reasons = dict(islice(_walk(folder, "", ignored_by_git(folder, only), [], only, large), 2 * MAX_PROJECT_FILES))
+    files = code | {name for name, why in reasons.items() if not why}
+    sizes = {name: (folder / name).stat().st_size for name in files}
+    is_too_many = len(reasons) >= 2 * MAX_PROJECT_FILES or len(sizes) > MAX_PROJECT_FILES
+    is_too_large = is_too_many or sum(sizes.values()) > MAX_PROJECT_BYTES
+    excluded = {name: why for name, why in reasons.items() if why and name not in code}
+    return _Selection(files, excluded, _too_large_message(folder, sizes) if is_too_large else "")
 
 
 def _too_large_message(folder: Path, sizes: dict[str, int]) -> str:
@@ -238,7 +279,7 @@ def _exclusion_reason(path: Path, folder: Path) -> str:
 
 def is_special_folder(folder: Path) -> bool:
     """Return whether a folder holds runs, a server's state or a Python environment."""
-    if folder.name == "runs" or RETURNED_FOLDER.fullmatch(folder.name):
+    if folder.name == "runs":
         return True
     return any(all((folder / name).exists() for name in mark) for mark in _SPECIAL_FOLDER_MARKERS)
 

@@ -27,10 +27,10 @@ def test_a_program_is_timed_beside_a_plain_loop() -> None:
     assert all(float(cell.replace(",", "")) > 0 for cell in row[2:5])
 
 
-@pytest.mark.parametrize("way", ["tensors", "module", "two-shards", "loader", "script", "ddp", "no-exchange"])
+@pytest.mark.parametrize("way", ["tensors", "module", "two-shards", "loader", "connect"])
 def test_each_way_to_train_with_pytorch_is_timed(way: str) -> None:
     pytest.importorskip("torch")
-    assert step_s(COMPARISONS["transformer"]._replace(steps={8: 10}), way, batch_size=8) > 0
+    assert step_s(COMPARISONS["loop"]._replace(steps={8: 10}), way, batch_size=8) > 0
 
 
 @pytest.mark.parametrize("way", ["ddp", "connect"])

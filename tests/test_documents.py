@@ -47,7 +47,7 @@ def test_the_pages_that_messages_and_comments_name_exist() -> None:
                 assert not anchor or anchor in anchors(ROOT / page), (file, page, anchor)
 
 
-@pytest.mark.parametrize("name", ["architecture.md", "architecture-scripts.md", "textbook.md"])
+@pytest.mark.parametrize("name", ["architecture.md", "textbook.md"])
 def test_a_link_to_a_class_or_function_leads_to_its_definition(name: str) -> None:
     links = re.findall(r"\[`([\w.]+)(?<!\.py)`\]\((\S+\.py)\)", (ROOT / "docs" / name).read_text(encoding="utf-8"))
     assert links

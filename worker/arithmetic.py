@@ -13,7 +13,7 @@ from importlib.metadata import version
 
 import numpy as np
 
-from paramserver.models.framework_model import Sample, sample_inputs
+from paramserver.models.arithmetic_sample import Sample, sample_inputs
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.blas_threads import blas_name, single_threaded_blas
 

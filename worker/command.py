@@ -51,8 +51,8 @@ def work(
         str,
         typer.Option(
             metavar="N|auto",
-            help="Number of computing processes, or auto: one for each GPU, or else for each core. For a job file, "
-            "they share one copy of the parameters and send one sum of their gradients.",
+            help="Number of computing processes, or auto: one for each GPU, or else for each core. They "
+            "share one copy of the parameters and send one sum of their gradients.",
         ),
     ] = "1",
     shards: Annotated[
@@ -151,7 +151,6 @@ def work(
         site=site_name,
         shards=accepted_shards,
         processes=_parse_processes(processes),
-        is_automatic=processes == "auto",
         restarts=restarts,
         is_unrestricted=unrestricted,
         accepts_code=accept_code,

@@ -31,7 +31,7 @@ from paramserver.worker.project import close_project, missing_file_hint, open_pr
 from paramserver.worker.reconnect import work_until_signalled
 from paramserver.worker.runner import Runner
 from paramserver.worker.session import WorkerSession
-from paramserver.worker.supervision.job_files import note_line
+from paramserver.worker.supervision.process import note_line
 from paramserver.worker.supervision.worker import report_exit_status
 
 

@@ -10,12 +10,14 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
-from paramserver.models.loading.access import Access, Trust
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.wire.logs import log_to_stderr
 from paramserver.wire.security.keys import FILE_VARIABLE
+
+if TYPE_CHECKING:
+    from paramserver.models.loading.access import Access
 
 
 class TransportChoice(StrEnum):
@@ -48,16 +50,14 @@ class WorkerOptions:
     #: The addresses of the servers, separated by commas, or `@FILE`.
     server: str
     name: str
-    #: The directory with the models and the data. Scripts start there.
+    #: The directory with the models and the data.
     base: str
     #: The name of the worker's site; empty if it has no data of its own.
     site: str = ""
     #: The shards that the worker may compute; empty for any.
     shards: Sequence[int] = ()
     processes: int = 1
-    #: Whether `processes` is only a maximum, because the user has not chosen a number.
-    is_automatic: bool = False
-    #: Maximum number of restarts of each process.
+    #: Maximum number of restarts of the job process.
     restarts: int = MAX_RESTARTS
     #: Whether jobs may run any code and read any file.
     is_unrestricted: bool = False
@@ -76,6 +76,9 @@ class WorkerOptions:
     @property
     def access(self) -> Access:
         """The code and the data that jobs may use."""
+        # Imported here, because the worker of a program loads no code.
+        from paramserver.models.loading.access import Access, Trust
+
         trust = Trust.ALL if self.is_unrestricted else Trust.BASE
         folders = tuple(map(Path, self.allowed_paths))
         return Access(Path(self.base), trust, tuple(self.allowed_modules), folders, shows_errors=not self.site)

@@ -47,7 +47,7 @@ Locate = Callable[[], Sequence[str]]
 
 
 class Conversation(Protocol):
-    """The session of a worker or of a script's process; see `WorkerSession`."""
+    """What a worker says on its streams: a `WorkerSession` for job files, or a `ProgramSession`."""
 
     joined: bool
     leave: pb.Leave

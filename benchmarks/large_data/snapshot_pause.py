@@ -139,7 +139,7 @@ def measure_snapshots(folder: Path, filling_steps: int, count: int) -> dict[str,
 
 def measure_sigterm(folder: Path, filling_steps: int) -> dict[str, object]:
     """Send `launch` SIGTERM, repeat the command, and return the figures."""
-    command = "-m", "paramserver.cli", "launch", "--program", "program.py", str(filling_steps)
+    command = "-m", "paramserver.cli", "launch", "program.py", str(filling_steps)
     with running(folder, "program", *command) as launch:
         wait_for_steps(filling_steps + 100, folder, launch)
         began = time.monotonic()

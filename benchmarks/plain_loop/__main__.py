@@ -1,6 +1,6 @@
 """Times a step of two workers and of one plain loop, with the same model and the same batch size.
 
-Times are elapsed, and leave out start-up. The variants alternate, each in new processes. Everything takes about 20
+Times are elapsed, and leave out start-up. The variants alternate, each in new processes. Everything takes up to 20
 minutes, and needs two idle cores.
 """
 
@@ -14,7 +14,6 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Sequence
-from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -23,8 +22,8 @@ from benchmarks import page
 from paramserver.system.temporary import TemporaryFolder
 
 _LAUNCH = ["-m", "paramserver.cli", "launch", "--processes", "2"]
-#: Python's arguments before the file, for the ways that need any.
-_LAUNCHERS = {"program": [*_LAUNCH, "--program"], "script": _LAUNCH}
+#: The ways that are programs, which `launch` starts.
+_PROGRAMS = "program", "connect"
 _THREAD_VARIABLES = "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"
 
 
@@ -32,7 +31,6 @@ class Comparison(NamedTuple):
     """A plain loop, and the ways to train the same model on two processes. `file` has the code of all."""
 
     file: str
-    model: str
     plain: str
     #: The title of each way.
     ways: dict[str, str]
@@ -41,26 +39,14 @@ class Comparison(NamedTuple):
 
 
 COMPARISONS = {
-    "program": Comparison(
-        "numpy_loops.py", "perceptron", "plain", {"program": "program"}, {256: 600, 1024: 200, 4096: 60}
-    ),
+    "program": Comparison("numpy_loops.py", "plain", {"program": "program"}, {256: 600, 1024: 200, 4096: 60}),
     "module": Comparison(
         "torch_loops.py",
-        "perceptron",
         "tensors",
         {"module": "module", "two-shards": "module, `shards=2`"},
         {128: 500, 1024: 200, 4096: 60},
     ),
-    "script": Comparison(
-        "torch_loops.py", "perceptron", "loader", {"script": "script"}, {128: 500, 1024: 150, 4096: 40}
-    ),
-    "transformer": Comparison(
-        "torch_loops.py",
-        "transformer",
-        "loader",
-        {"script": "script, transformer", "ddp": "the same with DDP", "no-exchange": "the same without any exchange"},
-        {32: 80},
-    ),
+    "loop": Comparison("torch_loops.py", "loader", {"connect": "PyTorch loop"}, {128: 500, 1024: 150, 4096: 40}),
 }
 
 
@@ -68,21 +54,16 @@ def step_s(comparison: Comparison, way: str, batch_size: int, threads: int = 1) 
     """Train once, and return the mean seconds of a step.
 
     Raises:
-        RuntimeError: with its output, if a process fails.
+        RuntimeError: with its output, if the training fails.
     """
-    arguments = [comparison.file, way, comparison.model, str(batch_size), str(comparison.steps[batch_size])]
-    variables = os.environ | dict.fromkeys(_THREAD_VARIABLES, str(threads)) | {"GLOO_SOCKET_IFNAME": "lo"}
-    with TemporaryFolder() as folder, ExitStack() as stack:
+    arguments = [comparison.file, way, str(batch_size), str(comparison.steps[batch_size])]
+    variables = os.environ | dict.fromkeys(_THREAD_VARIABLES, str(threads))
+    with TemporaryFolder() as folder:
         shutil.copy(Path(__file__).with_name(comparison.file), folder)
-        command = [sys.executable, *_LAUNCHERS.get(way, []), *arguments, str(folder / "seconds")]
-        log = stack.enter_context((folder / "log").open("ab"))
-        processes = []
-        for rank in range(2 if way in ("ddp", "no-exchange") else 1):
-            variables["DDP_RANK"] = str(rank)
-            process = subprocess.Popen(command, cwd=folder, env=variables, stdout=log, stderr=log)
-            processes.append(stack.enter_context(process))
-            stack.callback(process.terminate)
-        if any(process.wait() for process in processes):
+        command = [sys.executable, *(_LAUNCH if way in _PROGRAMS else []), *arguments, str(folder / "seconds")]
+        with (folder / "log").open("ab") as log:
+            done = subprocess.run(command, cwd=folder, env=variables, stdout=log, stderr=log, check=False)
+        if done.returncode:
             raise RuntimeError(f"{' '.join(arguments)} has failed:\n{(folder / 'log').read_text(encoding='utf-8')}")
         seconds = max(map(float, (folder / "seconds").read_text(encoding="utf-8").split()))
     print(*arguments, f"with {threads} thread(s): {1000 * seconds:.2f} ms", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""Trains a numpy perceptron with SGD: `numpy_loops.py plain|program perceptron BATCH STEPS FILE`.
+"""Trains a numpy perceptron with SGD: `numpy_loops.py plain|program BATCH STEPS FILE`.
 
 Both ways take the same steps. FILE gets the mean seconds of a step, without the first fifth of the steps.
 """
@@ -63,7 +63,7 @@ def program(batch_size: int, steps: int) -> Iterator[float]:
 
 def main() -> None:
     """Train, and append this process's figure to the file."""
-    way, _, batch_size, steps, name = sys.argv[1:]
+    way, batch_size, steps, name = sys.argv[1:]
     times = [*{"plain": plain, "program": program}[way](int(batch_size), int(steps))]
     with Path(name).open("a", encoding="utf-8") as file:
         print(np.diff(times[len(times) // 5 :]).mean(), file=file)

@@ -1,4 +1,4 @@
-"""Trains a PyTorch model with Adam: `torch_loops.py WAY perceptron|transformer BATCH STEPS FILE`.
+"""Trains a PyTorch perceptron with Adam: `torch_loops.py WAY BATCH STEPS FILE`.
 
 BATCH is the number of examples in a step of all processes together. FILE gets the mean seconds of a step, without the
 first fifth of the steps.
@@ -6,7 +6,6 @@ first fifth of the steps.
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -16,7 +15,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import distributed, nn
+from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
@@ -26,14 +25,6 @@ LEARNING_RATE = 1e-4
 torch.manual_seed(0)
 X = torch.randn(ROWS, 784)
 Y = torch.randint(10, (ROWS,))
-
-
-def new_model(name: str) -> Any:
-    """Return a perceptron with one hidden layer, or a transformer with two layers that reads 28 tokens."""
-    if name == "perceptron":
-        return nn.Sequential(nn.Linear(784, 256), nn.ReLU(), nn.Linear(256, 10))
-    encoder = nn.TransformerEncoder(nn.TransformerEncoderLayer(128, 4, 512, batch_first=True), 2)
-    return nn.Sequential(nn.Unflatten(1, (28, 28)), nn.Linear(28, 128), encoder, nn.Flatten(), nn.Linear(28 * 128, 10))
 
 
 def new_loader(batch_size: int, steps: int) -> Any:
@@ -58,39 +49,21 @@ def with_tensors(model: Any, batch_size: int, steps: int) -> Iterable[float]:
 
 
 def with_loader(model: Any, batch_size: int, steps: int) -> Iterable[float]:
-    """Train alone with a `DataLoader`, as a script does."""
+    """Train alone with a `DataLoader`, as the loop with `connect` does."""
     return plain_loop(model, new_loader(batch_size, steps))
 
 
-def without_exchange(model: Any, batch_size: int, steps: int) -> Iterable[float]:
-    """Train on half of each batch, beside another such process. This shows the best that two cores can do."""
-    _meet_other_process()
-    return plain_loop(model, new_loader(batch_size // 2, steps))
+def with_connect(model: Any, batch_size: int, steps: int) -> Iterator[float]:
+    """Train as one of the ranks of `paramserver launch`."""
+    from paramserver.torch import connect
 
-
-def with_ddp(model: Any, batch_size: int, steps: int) -> Iterator[float]:
-    """Train as one of two processes of `DistributedDataParallel`."""
-    _meet_other_process()
-    yield from plain_loop(nn.parallel.DistributedDataParallel(model), new_loader(batch_size // 2, steps))
-    distributed.barrier()
-
-
-def _meet_other_process() -> None:
-    store = Path("store").absolute().as_uri()
-    distributed.init_process_group("gloo", init_method=store, rank=int(os.environ["DDP_RANK"]), world_size=2)
-
-
-def as_script(model: Any, batch_size: int, steps: int) -> Iterator[float]:
-    """Train as one of the processes of `paramserver launch`."""
-    from paramserver.torch import join
-
-    optimizer = torch.optim.Adam(model.parameters(), LEARNING_RATE)
-    for step in join(model, optimizer).steps(new_loader(batch_size, steps)):
-        for x, y in step:
-            step.backward(cross_entropy(model(x), y))
-        optimizer.step()
-        optimizer.zero_grad()
-        yield time.perf_counter()
+    with connect(model, new_loader(batch_size, steps), epochs=1, optimizer="adam", learning_rate=LEARNING_RATE) as run:
+        for _ in run.epochs():
+            for x, y in run.batches():
+                loss = cross_entropy(model(x), y)
+                loss.backward()
+                run.push(loss)
+                yield time.perf_counter()
 
 
 def as_module(model: Any, batch_size: int, steps: int, **settings: Any) -> Iterable[float]:
@@ -106,9 +79,7 @@ def as_module(model: Any, batch_size: int, steps: int, **settings: Any) -> Itera
 WAYS: dict[str, Callable[[Any, int, int], Iterable[float]]] = {
     "tensors": with_tensors,
     "loader": with_loader,
-    "no-exchange": without_exchange,
-    "ddp": with_ddp,
-    "script": as_script,
+    "connect": with_connect,
     "module": as_module,
     "two-shards": partial(as_module, shards=2),
 }
@@ -116,13 +87,11 @@ WAYS: dict[str, Callable[[Any, int, int], Iterable[float]]] = {
 
 def main() -> None:
     """Train, and append this process's figure to the file."""
-    way, model, batch_size, steps, name = sys.argv[1:]
-    times = [*WAYS[way](new_model(model), int(batch_size), int(steps))]
+    way, batch_size, steps, name = sys.argv[1:]
+    model = nn.Sequential(nn.Linear(784, 256), nn.ReLU(), nn.Linear(256, 10))
+    times = [*WAYS[way](model, int(batch_size), int(steps))]
     with Path(name).open("a", encoding="utf-8") as file:
         print(np.diff(times[len(times) // 5 :]).mean(), file=file)
-    if way in ("ddp", "no-exchange"):
-        # A normal exit sometimes crashes, because a thread of PyTorch is still running.
-        os._exit(0)
 
 
 if __name__ == "__main__":

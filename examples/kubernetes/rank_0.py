@@ -1,7 +1,7 @@
 """Runs the command of the server's pod. Starts the workers, and ends all pods when training has ended or failed.
 
 A Job cannot tell a mistake from an eviction without a `podFailurePolicy`. With one, it does not replace the pod of a
-lost node. So the Job has no retry limit, and this script tells Kubernetes when to stop.
+lost node. So the Job has no retry limit, and this file tells Kubernetes when to stop.
 """
 
 import fcntl
@@ -18,7 +18,7 @@ from pathlib import Path
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 VOLUME = Path("/job/runs")
 
-#: The exit statuses for a failed job or script, and for a mistake. Higher ones stand for signals.
+#: The exit statuses for a failed job or program, and for a mistake. Higher ones stand for signals.
 FINAL = range(1, 128)
 
 #: Maximum number of pods in a row that are killed without a warning, for example because they need too much memory.

@@ -25,9 +25,9 @@ spec:
         - name: paramserver
           image: paramserver
           command: [python, /job/files/rank_0.py]
-          # The last argument is a job file or a script. With --listen, the files are sent to the other workers.
+          # With --listen, the job's files are sent to the other workers.
           args: [paramserver, launch, --listen, "0.0.0.0:50051", --run, /job/runs/training, /job/files/job.toml]
-          # In /job, `launch` would take all of /job for a script's project.
+          # Files that your code writes in this pod go to the volume.
           workingDir: /job/runs
           env:
             # The number of workers: this pod and those of workers.yaml.

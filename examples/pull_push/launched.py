@@ -1,4 +1,4 @@
-"""Fits a line to the rows of line.csv: paramserver launch --program --processes 4 examples/pull_push/launched.py"""
+"""Fits a line to the rows of line.csv: paramserver launch --processes 4 examples/pull_push/launched.py"""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Trains a PyTorch module: paramserver launch --program --processes 2 examples/pull_push/pytorch.py"""
+"""Trains a PyTorch module: paramserver launch --processes 2 examples/pull_push/pytorch.py"""
 
 import torch
 

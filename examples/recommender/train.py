@@ -1,6 +1,6 @@
 """Trains a recommender whose four embedding tables are divided between two servers.
 
-paramserver launch --program --processes 2 --servers 2 train.py ml-100k
+paramserver launch --processes 2 --servers 2 train.py ml-100k
 """
 
 import argparse

@@ -1,10 +1,9 @@
-# Adds scripts, keys with fewer rights, and the dashboard to docker-compose.yml:
+# Adds keys with fewer rights, workers that accept a job's code, and the dashboard to docker-compose.yml:
 #
 #   export COMPOSE_FILE=docker-compose.yml:examples/team/compose.yml
-#   echo torch > examples/requirements.txt
-#   JOB=own_loop.py docker compose up --build --scale worker=3 --exit-code-from client
+#   JOB=huber.toml docker compose up --build --scale worker=3 --exit-code-from client
 #
-# See docs/containers.md#scripts-and-a-team.
+# See docs/containers.md#for-a-team.
 
 services:
   server:
@@ -19,13 +18,6 @@ services:
     volumes: ["worker-key:/job/key:ro"]
     read_only: true
     tmpfs: /tmp
-
-  client:
-    # JOB is a job file, or a script with its arguments.
-    command: paramserver launch --server server:50051 /job/folder/${JOB:-digits.toml}
-    # In /job, `launch` would take all of /job for the script's project.
-    working_dir: /results
-    volumes: ["./runs:/results/runs"]
 
   # `docker compose logs dashboard` shows the link.
   dashboard:

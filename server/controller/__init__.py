@@ -1,1 +1,1 @@
-"""The running training job: it receives pushes, lets the engine decide, updates θ and answers the workers."""
+"""The running job: it receives pushes, lets the engine decide, updates θ and answers the workers."""

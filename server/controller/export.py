@@ -81,7 +81,7 @@ async def snapshot_chunks(controller: Controller) -> AsyncIterator[pb.SnapshotCh
 
     def copy() -> asyncio.Future[Snapshot]:
         if controller.snapshot(is_brief=True).parameters is None:
-            raise nothing_to_copy(controller.engine.phase)
+            raise NotReady(f"the job is in its {controller.engine.phase} phase: there is nothing to copy")
         for remote in controller.remotes:
             remote.send(pb.FollowRequest(capture=pb.Capture(number=number, snapshot=True)))
         return controller.start_snapshot(on_disk=True)
@@ -105,11 +105,6 @@ async def gather_snapshots(
     for replies in remote_streams:
         async for reply in replies:
             yield reply.chunk
-
-
-def nothing_to_copy(phase: str) -> NotReady:
-    """Return the error for a client that asks for the snapshot of a job without parameters."""
-    return NotReady(f"the job is in its {phase} phase: there is nothing to copy")
 
 
 def snapshot_bytes(controller: Controller) -> int:

@@ -6,16 +6,34 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from paramserver.server.controller.remote.remote_partition import Answer, fail
+from paramserver.server.engine.events import Event
+from paramserver.server.partition.intake import Received
 from paramserver.wire.errors import ParamserverError, Unreachable
 
-Event = TypeVar("Event")
 T = TypeVar("T")
 
 
-class Inbox(Generic[Event]):
+class CompletePush(NamedTuple):
+    """Gradients of one worker that have arrived on all servers."""
+
+    gradients: Sequence[Received]
+    #: Whether the worker also asks for its next work.
+    pulls: bool
+
+
+class Resumption(NamedTuple):
+    """An inbox entry that runs a function, for example to finish an effect after other servers have replied."""
+
+    finish: Callable[[], None]
+
+
+Entry = Event | CompletePush | Resumption
+
+
+class Inbox:
     """The queue in front of a controller. It is usually empty: an event is handled within the call that brings it.
 
     An event has to wait in two cases. It may arise while another is being handled. Or the inbox is paused, because the
@@ -29,11 +47,11 @@ class Inbox(Generic[Event]):
         self._serve = serve
         self._is_serving = False
         #: Each entry has an event, a function to call once that event is handled, or both.
-        self._queue: deque[tuple[Event | None, Callable[[], None] | None]] = deque()
+        self._queue: deque[tuple[Entry | None, Callable[[], None] | None]] = deque()
         self._has_current = False
         self._on_handled: Callable[[], None] | None = None
         #: Continues the current event after a pause.
-        self._resumption: Event | None = None
+        self._resumption: Resumption | None = None
         #: The results of `between_events` that are still outstanding.
         self._callers: set[asyncio.Future[Any]] = set()
         #: A consequence of the current event. It is handled next, and counts as a part of that event.
@@ -46,7 +64,7 @@ class Inbox(Generic[Event]):
         #: Called whenever an event has been handled.
         self.after_event: Callable[[], None] = lambda: None
 
-    def put(self, event: Event | None = None, then: Callable[[], None] | None = None) -> None:
+    def put(self, event: Entry | None = None, then: Callable[[], None] | None = None) -> None:
         """Let the controller handle an event after all earlier ones, and call `then` afterwards."""
         if self.closed_by is None:
             self._queue.append((event, then))
@@ -61,9 +79,9 @@ class Inbox(Generic[Event]):
         finally:
             self._is_serving = False
 
-    def receive(self) -> Event | None:
+    def receive(self) -> Entry | None:
         """Return the next event to handle; None if there is none, or the inbox is paused or closed."""
-        event = None
+        event: Entry | None = None
         while event is None and not self.is_paused:
             if self._resumption is not None:
                 event = self._resumption
@@ -85,7 +103,7 @@ class Inbox(Generic[Event]):
                 break
         return event
 
-    def pause(self, answers: Sequence[Answer], resumption: Event) -> None:
+    def pause(self, answers: Sequence[Answer], resumption: Resumption) -> None:
         """Deliver nothing until all answers have arrived, and then `resumption`. A failed answer closes the inbox."""
         self.is_paused = True
         self._resumption = resumption

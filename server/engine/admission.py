@@ -9,12 +9,12 @@ import math
 from collections.abc import Sequence
 
 from paramserver.server.engine.events import Code, GradientHeader, Refuse
-from paramserver.server.engine.view import TrainingView
+from paramserver.server.engine.view import EngineView
 from paramserver.wire.limits import MAX_PROGRAM_SAMPLES
 from paramserver.wire.tensors.sum_tree import name_of, sum_tree
 
 
-def check_step(engine: TrainingView, worker: str, shard: int, term: int, step: int) -> Refuse | None:
+def check_step(engine: EngineView, worker: str, shard: int, term: int, step: int) -> Refuse | None:
     """Return why a message about (shard, step), sent under the lease `term`, is refused; None if it is accepted."""
     state = engine.leases.shards[shard]
     clock = engine.clocks[shard]
@@ -46,7 +46,7 @@ def check_step(engine: TrainingView, worker: str, shard: int, term: int, step: i
     return None
 
 
-def check_header(engine: TrainingView, header: GradientHeader) -> Refuse | None:
+def check_header(engine: EngineView, header: GradientHeader) -> Refuse | None:
     """Return why a gradient that has passed `check_step` is refused; None if it counts."""
     worker, shard, step = header.worker, header.shard, header.step
     if engine.is_finishing:
@@ -61,7 +61,7 @@ def check_header(engine: TrainingView, header: GradientHeader) -> Refuse | None:
     return None
 
 
-def _why_invalid(engine: TrainingView, header: GradientHeader) -> str:
+def _why_invalid(engine: EngineView, header: GradientHeader) -> str:
     """Return why no correct worker could have sent this header; empty if one could."""
     if engine.phase != "train":
         return f"the job is in its {engine.phase} phase, not training"
@@ -81,7 +81,7 @@ def _why_invalid(engine: TrainingView, header: GradientHeader) -> str:
     return ""
 
 
-def check_sum(engine: TrainingView, header: GradientHeader, verdicts: Sequence[Refuse | None]) -> Refuse | None:
+def check_sum(engine: EngineView, header: GradientHeader, verdicts: Sequence[Refuse | None]) -> Refuse | None:
     """Return why a sum is refused, given the verdict for each of its gradients; None if it counts."""
     refusals = [verdict for verdict in verdicts if verdict is not None]
     if refusals:

@@ -8,7 +8,7 @@ This module imports no grpc, no threading, no time and no random.
 
 from __future__ import annotations
 
-from paramserver.server.engine.view import TrainingView
+from paramserver.server.engine.view import EngineView
 from paramserver.wire.job.schema import Job
 
 
@@ -17,12 +17,12 @@ def is_failed_trial(job: Job, previous_loss: float, loss: float) -> bool:
     return job.optimizer.uses_line_search and previous_loss < loss
 
 
-def must_settle(engine: TrainingView) -> bool:
+def must_settle(engine: EngineView) -> bool:
     """Return whether the optimizer has to return to its best θ if training ends now."""
     is_searching = engine.job.optimizer.uses_line_search and engine.phase == "train" and not engine.is_finishing
     return is_searching and engine.version > 0
 
 
-def has_settled(engine: TrainingView) -> bool:
+def has_settled(engine: EngineView) -> bool:
     """Return whether the search is over, and the job only waits for the scores of its best θ."""
     return engine.job.optimizer.uses_line_search and engine.is_finishing

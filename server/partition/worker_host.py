@@ -120,7 +120,7 @@ class WorkerHost(ABC):
             self._fail_job(str(error))
 
     def check_state(self, key: str, nbytes: int) -> None:
-        """Check the size of a snapshot, or of the state of a script; raise `Busy` if it exceeds the key's limit."""
+        """Check the size of a job's state; raise `Busy` if it exceeds the key's limit."""
         if key != ROOT and nbytes > self.max_state_bytes:
             raise Busy(
                 f"the job's state takes at least {nbytes / 1e6:,.1f} MB, but the key {key} is limited to "

@@ -14,14 +14,15 @@ from paramserver.training.directory.files import RUNS_FOLDER, new_run
 from paramserver.training.progress.stderr import progress_on_stderr
 from paramserver.wire.job.schema import Job
 from tests.chaos.faults import ChaosReport, run_chaos
+from tests.chaos.programs import run_program_chaos
 
 
 def chaos(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="A job file, or a script that calls join.")],
-    arguments: Annotated[list[str] | None, typer.Argument(help="Those of the script, after --.")] = None,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A job file or a program.")],
+    arguments: Annotated[list[str] | None, typer.Argument(help="Those of the program, after --.")] = None,
     kills: Annotated[int, typer.Option(help="Number of processes to kill.")] = 20,
     seed: Annotated[int, typer.Option(help="Seed of the random faults.")] = 0,
-    workers: Annotated[int, typer.Option(help="Number of worker processes.")] = 3,
+    workers: Annotated[int, typer.Option(help="Number of worker processes, or of a program's ranks.")] = 3,
     run: Annotated[
         Path | None,
         typer.Option(
@@ -38,11 +39,8 @@ def chaos(
     if file.suffix == ".toml":
         found = _with_job_file(file, kills, seed, workers, run)
     else:
-        # It needs PyTorch.
-        from tests.chaos.scripts import run_script_chaos
-
         run = run or RUNS_FOLDER / f"{time.strftime('%Y%m%d-%H%M%S')}-{file.stem}"
-        found = run_script_chaos([str(file), *(arguments or ())], kills, seed, run, workers, _say)
+        found = run_program_chaos([str(file), *(arguments or ())], kills, seed, run, workers, _say)
     print_chaos(found)
     if not found.passed:
         raise typer.Exit(1)

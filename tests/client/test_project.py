@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from paramserver.client import project
-from paramserver.client.project import with_project
+from paramserver.client.project import pack_program, with_project
 from paramserver.models.files.archive import unpack
 from paramserver.server.jobs.durability.continuation import continued_snapshot
 from paramserver.snapshots.snapshot import Snapshot
@@ -111,18 +111,20 @@ def test_private_rows_are_never_sent(folder: Path, sections: dict[str, Any]) -> 
 
 
 def test_the_home_directory_is_not_sent(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert unpack(pack_program(folder, ["model.py"])).files.keys() == FILES.keys()
     monkeypatch.setenv("HOME", str(folder))
     assert sent(job_in(folder)) == {*CODE, "rows.csv"}
+    assert unpack(pack_program(folder, ["model.py"])).files.keys() == CODE
 
 
-def test_a_folder_that_is_too_large_refuses_a_script_but_not_a_job_file(
+def test_a_folder_that_is_too_large_refuses_a_program_but_not_a_job_file(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(project, "MAX_PROJECT_BYTES", 10**6)
     write(folder, {f"images/{number}": "x" * 400_000 for number in range(3)})
     assert sent(job_in(folder)) == {*CODE, "rows.csv"}
     with pytest.raises(RequestError, match=r"limit is 1 MB .* parts are images/ \(1.2 MB in 3 files\).*\.gitignore"):
-        with_project(job_in(folder, "model.py", script={}))
+        pack_program(folder, ["model.py"])
 
 
 def test_the_user_is_told_of_code_outside_the_folder(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -156,7 +158,7 @@ def test_only_the_users_own_key_is_recognised_in_a_file(
 
 def test_the_user_sees_which_files_are_sent(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
     images = [f"images/{number}.png" for number in range(300)]
-    write(folder, dict.fromkeys([*images, "kaggle.json", "out/files-012345-0123abcd/model.pt"], ""))
+    write(folder, dict.fromkeys([*images, "kaggle.json", "runs/fit/model.pt"], ""))
     sent(job_in(folder))
     listed = "images/ (300 files), kaggle.json, lib/layers.py, model.py, rows.csv, settings/net.yaml"
     [message] = caplog.messages

@@ -1,4 +1,4 @@
-"""Files travel from a client through a real server to a worker's folder, and back."""
+"""Files travel from a client through a real server to a worker's folder."""
 
 from __future__ import annotations
 
@@ -7,14 +7,11 @@ import re
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
 import pytest
 
 from paramserver.client.project import with_project
-from paramserver.client.results import fetch_into_empty_folder
-from paramserver.client.script import script_job
 from paramserver.training.client import RunClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
@@ -22,13 +19,9 @@ from paramserver.wire.errors import NotAllowed, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.worker import project
 from paramserver.worker.project import (
-    MainRecord,
     close_project,
     missing_file_hint,
     open_project,
-    read_main,
-    record_main,
-    return_files,
 )
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 from tests.support.projects import FILES, job_in, write
@@ -115,22 +108,21 @@ def test_data_that_stayed_is_found_in_the_base_or_explained(cluster: Cluster, jo
     write(job.folder, {".gitignore": "*.npy", "settings/x.npy": "", "y.npy": ""})
     many = {f"images/{number}": "" for number in range(300)}
     write(base, {"settings/x.npy": "here", "out/old": "", "rows.csv": "other", "stale.py": "", **many})
-    script = with_project(script_job(str(job.folder / "model.py")))
     with RunClient(address) as client:
-        client.submit(script, job_id="job")
-    folder, before = open_project(address, "job", script, base), content(base)
+        client.submit(job, job_id="job")
+    folder, before = open_project(address, "job", job, base), content(base)
     assert content(folder) == FILES | {"settings/x.npy": "here", "out/old": ""}
     assert len(os.listdir(folder / "images")) == 300
     assert "y.npy was not sent with the job, because .gitignore lists it" in missing_file_hint(
         folder, "no file 'y.npy'"
     )
     assert not missing_file_hint(folder, "settings/x.npy is damaged")
-    write(folder, {"out/new": "", "settings/x.npy": "overwritten"})
-    assert "has left out/new, settings/x.npy on " in close_project(folder)
+    write(folder, {"out/new": ""})
+    assert "has left out/new on " in close_project(folder)
     assert content(base) == before
 
 
-def test_written_files_outlast_an_interruption_and_come_back(cluster: Cluster, job: Job) -> None:
+def test_written_files_outlast_an_interruption(cluster: Cluster, job: Job) -> None:
     address, base = cluster.server().address, cluster.folder / "none"
     with RunClient(address) as client:
         client.submit(job, job_id="job", name="mine")
@@ -147,94 +139,6 @@ def test_written_files_outlast_an_interruption_and_come_back(cluster: Cluster, j
         assert open_project(address, "job", job, base) == folder
         written = {"out/best.pt": "best", "lib/layers.py": "changed"}
         assert content(folder) == FILES | written
-        written |= {"rows.csv": "changed", "out/.metadata": "hidden", "Out/best.pt": "other"}
-        write(folder, written | {".git/config": ""})
-        (folder / "latest.pt").symlink_to("out/best.pt")
-        (folder / "data.csv").symlink_to(job.folder / "rows.csv")
-        assert return_files(address, "job", folder) == ""
-        assert "has left .git/config, data.csv on " in close_project(folder)
-        client.stop()
-    assert cluster.run("cli", "export", "mine", "--server", address, "--out", "later")[0] == 0
-    assert content(cluster.folder / "later") == written | {"latest.pt": "best"}
-
-
-def test_files_of_the_base_come_back_only_if_the_script_has_changed_them(
-    cluster: Cluster, job: Job, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    address, base = cluster.server().address, cluster.folder / "base"
-    script = with_project(script_job(str(job.folder / "model.py")))
-    write(base, {"large.pt": "x" * 100, "large.npy": "x" * 100, "results.log": "", "worker.log": "old"})
-    monkeypatch.setattr(project, "MAX_PROJECT_BYTES", 50)
-    written = {"large.pt": "trained", "results.log": "new"}
-    with RunClient(address) as client:
-        client.submit(script, job_id="job")
-        write(folder := open_project(address, "job", script, base), written)
-        write(base, {"worker.log": "longer"})
-        assert return_files(address, "job", folder) == ""
-        fetch_into_empty_folder(client, "job", cluster.folder / "out")
-    assert content(cluster.folder / "out") == written
-    assert content(base)["results.log"] == ""
-
-
-def test_a_file_that_changes_during_the_upload_is_sent_again(
-    cluster: Cluster, job: Job, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    address, stream_files = cluster.server().address, project.stream_files
-
-    def changing(folder: Path, *arguments: Any) -> Iterator[bytes]:
-        yield from stream_files(folder, *arguments)
-        if (folder / "model.pt").read_text() == "half":
-            write(folder, {"model.pt": "half and half"})
-
-    monkeypatch.setattr(project, "stream_files", changing)
-    with RunClient(address) as client:
-        client.submit(job, job_id="job")
-        write(folder := open_project(address, "job", job, cluster.folder / "none"), {"model.pt": "half"})
-        assert return_files(address, "job", folder) == ""
-        fetch_into_empty_folder(client, "job", cluster.folder / "out")
-    assert content(cluster.folder / "out") == {"model.pt": "half and half"}
-
-
-def test_a_finished_main_process_counts_only_for_the_same_project(cluster: Cluster, job: Job) -> None:
-    address, base = cluster.server().address, cluster.folder / "none"
-
-    def attempt() -> Path:
-        script = with_project(script_job(str(job.folder / "model.py")))
-        with RunClient(address) as client:
-            client.submit(script, job_id="job")
-            folder = open_project(address, "job", script, base)
-            write(folder, {"best.pt": ""})
-            close_project(folder)
-            client.stop()
-        return folder
-
-    record_main(attempt(), MainRecord("w/0", is_finished=True))
-    assert read_main(attempt()) == MainRecord("w/0", is_finished=True)
-    write(job.folder, {"settings/net.yaml": "edited"})
-    assert read_main(attempt()) == MainRecord("w/0", is_finished=False)
-
-
-def test_returned_files_are_restored_only_for_the_same_project(cluster: Cluster, job: Job) -> None:
-    address, base = cluster.server().address, cluster.folder / "none"
-    script = script_job(str(job.folder / "model.py"))
-    written = {"cache.pt": "old", "out/best.pt": "old"}
-
-    def attempt(files: dict[str, str]) -> dict[str, str]:
-        sent = with_project(script)
-        with RunClient(address) as client:
-            client.submit(sent, job_id="job")
-            found = content(folder := open_project(address, "job", sent, base))
-            # A worker without the main process has nothing to keep.
-            assert close_project(open_project(address, "job", sent, base)) == ""
-            write(folder, files)
-            assert return_files(address, "job", folder) + close_project(folder) == ""
-            client.stop()
-        return {name: found[name] for name in written if name in found}
-
-    assert attempt(written) == {}
-    assert attempt({}) == attempt({}) == written
-    write(job.folder, {"cache.pt": "new"})
-    assert attempt({}) == {"cache.pt": "new"}
 
 
 def test_a_worker_keeps_few_folders_and_needs_no_home(
@@ -279,10 +183,9 @@ def test_only_the_owner_writes_files_and_workers_read_only_those_of_the_running_
         with pytest.raises(RequestError, match="does not have the files"):
             open_project(address, "future", job, base)
     with client_of("lent"):
-        write(folder := open_project(address, "running", job, base), {"best.pt": ""})
+        assert content(open_project(address, "running", job, base)) == FILES
         with pytest.raises(NotAllowed, match="belongs to the key alice"):
             open_project(address, "waiting", job, base)
-        assert "cannot return files" in return_files(address, "waiting", folder)
 
 
 def test_the_server_removes_the_files_of_old_jobs(cluster: Cluster, job: Job) -> None:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from tests.support.command_line import job_process_options, run_cli
-from tests.support.processes.cluster import DEADLINE_S, Cluster
+from tests.support.processes.cluster import Cluster
 
 VARIABLE = "PARAMSERVER_SERVER"
 
@@ -59,21 +57,8 @@ def test_a_worker_and_a_client_find_the_server_but_train_and_launch_stay_local(
     assert "from-variable" in cluster.run("cli", "status")[1]
     job = 'task.use = "linear_regression"\ndata.source = "builtin:linear"\ntrain.steps = 3\n'
     (cluster.folder / "job.toml").write_text(job)
-    (cluster.folder / "script.py").write_text("print('hello')")
-    for command in ("train job.toml --workers 1", "launch --processes 1 script.py"):
+    (cluster.folder / "fit.py").write_text("import paramserver as ps\nps.connect(init={'w': 0.0}).stop()")
+    for command in ("train job.toml --workers 1", "launch --processes 1 fit.py"):
         status, said = cluster.run("cli", *command.split())
         assert status == 0, said
     assert cluster.run("cli", "jobs") == (0, "no job was submitted\n")
-
-
-@pytest.mark.long
-def test_a_script_says_that_the_variable_sends_it_to_a_server(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    pytest.importorskip("torch")
-    server = cluster.server()
-    monkeypatch.setenv(VARIABLE, server.address)
-    (tmp_path / "script.py").write_text("from paramserver.torch import main_first\nwith main_first():\n    pass\n")
-    assert cluster.popen("script.py").wait(2 * DEADLINE_S) == 0, cluster.logs()
-    assert cluster.logs().count(f"trains on the server at {server.address}, because {VARIABLE} is set") == 1
-    assert server.status().state == "done"

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from paramserver.tabular.saved_model import write_theta
+from paramserver.models.files.saved_files import write_theta
 from paramserver.wire.errors import RequestError
 
 #: Names that collide with a parameter of np.savez, a folder, and a non-ASCII one.

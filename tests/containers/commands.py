@@ -1,8 +1,9 @@
-"""Runs the commands of Docker and Kubernetes, and provides a model that trains slowly until a test lets it finish."""
+"""Runs the commands of Docker and Kubernetes, and provides a slow model and a PyTorch loop for them to train."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import time
 from collections.abc import Callable
@@ -27,22 +28,35 @@ class Slow(LogisticRegression):
         return super().loss_and_grad(params, batch)
 """
 
+#: A program. Rank 0 prints the hash of the trained model.
+PYTORCH_LOOP = """
+import hashlib
 
-def hashing_script() -> str:
-    """Return examples/own_loop.py with four parts. It also writes the hash of its last parameters to `out/hash.txt`."""
-    end = """
-if run.is_main:
-    import hashlib, pathlib
-    digest = hashlib.sha256(b"".join(each.detach().numpy().tobytes() for each in model.parameters())).hexdigest()
-    pathlib.Path("out").mkdir(exist_ok=True)
-    pathlib.Path("out/hash.txt").write_text(digest)
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import paramserver.torch
+
+torch.manual_seed(0)
+rows = torch.randn(640, 8)
+loader = DataLoader(TensorDataset(rows, (rows[:, 0] > 0).long()), batch_size=64, shuffle=True)
+model = nn.Sequential(nn.Linear(8, 32), nn.ReLU(), nn.Dropout(0.1), nn.Linear(32, 2))
+with paramserver.torch.connect(model, loader, epochs=5, optimizer="adamw", learning_rate=0.01) as run:
+    for epoch in run.epochs():
+        for x, y in run.batches():
+            nn.functional.cross_entropy(model(x), y).backward()
+            run.push()
+if run.rank == 0:
+    torch.save(model.state_dict(), "model.pt")
+    print("model", hashlib.sha256(b"".join(each.numpy().tobytes() for each in model.state_dict().values())).hexdigest())
 """
-    return (ROOT / "examples/own_loop.py").read_text(encoding="utf-8").replace("best)", "best, shards=4)") + end
 
 
-def returned_file(run: Path, name: str) -> Path:
-    """Return the path in a run directory of a file that the script has written."""
-    return run / "files" / name
+def printed_hash(output: str) -> str:
+    """Return the hash that `PYTORCH_LOOP` has printed."""
+    (digest,) = re.findall(r"^model (\w{64})$", output, re.MULTILINE)
+    return str(digest)
 
 
 class Shell:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import re
 import runpy
 import secrets
 import shutil
+import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from importlib.metadata import version as installed_version
 from pathlib import Path
 
@@ -18,7 +19,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from tests.containers.commands import ROOT, SLOW_MODEL, Shell, hashing_script, returned_file, wait_until
+from tests.containers.commands import PYTORCH_LOOP, ROOT, SLOW_MODEL, Shell, printed_hash, wait_until
 from tests.package import copy_sources
 from tests.support.processes.gate import Gate
 
@@ -44,41 +45,6 @@ batch_size = 32
 
 [train]
 steps = 600
-"""
-
-#: Each process of the loader prepares two batches of 39 MB. Docker's default for shared memory is 64 MB.
-PICTURES = """
-import sys
-import torch
-from paramserver.torch import join
-
-pictures = torch.utils.data.TensorDataset(torch.ones(256, 3, 224, 224))
-loader = torch.utils.data.DataLoader(pictures, batch_size=64, num_workers=2)
-model = torch.nn.Conv2d(3, 1, 1, stride=32)
-run = join(model)
-for epoch in run.epochs(1):
-    for step in run.steps(loader):
-        for (batch,) in step:
-            step.backward(model(batch).mean())
-        model.zero_grad()
-print("finished with", sys.argv[1:])
-"""
-
-
-#: Writes its file when the test has measured the memory, and only once.
-LARGE = """
-import hashlib, os, time
-
-print("ready", flush=True)
-while not os.path.exists("/job/folder/.go"):
-    time.sleep(0.1)
-if not os.path.exists("digest"):
-    digest = hashlib.sha256()
-    with open("model.pt", "wb") as file:
-        for _ in range(1000):
-            digest.update(block := os.urandom(10**6))
-            file.write(block)
-    open("digest", "w").write(digest.hexdigest())
 """
 
 NETWORK = """
@@ -119,8 +85,8 @@ def clone(tmp_path: Path) -> Iterator[Shell]:
     shell.run(f"docker image rm --force {name}")
 
 
-def use_scripts(clone: Shell) -> None:
-    """Select the example for scripts. Its image gets this machine's Python and PyTorch, so that the bits are equal."""
+def use_pytorch(clone: Shell) -> None:
+    """Select the file for a team. Its image gets this machine's Python and PyTorch, so that the bits are equal."""
     torch = installed_version("torch").partition("+")[0]
     (clone.folder / "examples/requirements.txt").write_text(f"torch=={torch}\n", encoding="utf-8")
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -228,88 +194,55 @@ def test_a_private_folder_continues_after_the_server_was_killed(clone: Shell, tm
     assert (loaded.predict_proba(rows) == calm.predict_proba(rows)).all()
 
 
-def test_a_script_and_a_job_file_wait_in_one_queue_and_end_like_local_runs(clone: Shell, tmp_path: Path) -> None:
-    examples, local = clone.folder / "examples", tmp_path / "local"
-    use_scripts(clone)
-    (examples / "own_loop.py").write_text(hashing_script(), encoding="utf-8")
-    shutil.copytree(examples, local)
-    Shell(local, PARAMSERVER_KEY_FILE=str(tmp_path / "key")).run(
-        f"{sys.executable} -m paramserver.cli launch --processes 1 own_loop.py"
+def test_a_pytorch_loop_and_a_job_file_wait_in_one_queue_and_end_like_local_runs(clone: Shell, tmp_path: Path) -> None:
+    examples = clone.folder / "examples"
+    use_pytorch(clone)
+    (examples / "loop.py").write_text(PYTORCH_LOOP, encoding="utf-8")
+    local = Shell(tmp_path, PARAMSERVER_KEY_FILE=str(tmp_path / "key")).run(
+        f"cp {examples}/loop.py .; {sys.executable} -m paramserver.cli launch --processes 2 loop.py"
     )
     calm = ps.train(ps.Job.from_toml(examples / "huber.toml"), workers=0)
-    # The result of an earlier run must not stand in the way, although the folder is read-only.
-    (examples / "best.pt").write_bytes(b"old")
-    (examples / ".gitignore").write_text("*.pt\n", encoding="utf-8")
     give_to_owner(examples)
-
-    # Without workers, the job file cannot end, so the script has to wait.
-    clone.run("docker compose up --detach --build --wait server")
     jobs = "docker compose exec -T server paramserver jobs"
-    with clone.start("JOB=huber.toml exec docker compose run --rm -T client > first.log 2>&1") as first:
-        try:
-            wait_until(lambda: "Huber" in clone.run(jobs), "the job file is submitted")
-            with clone.start("JOB=own_loop.py exec docker compose run --rm -T client") as second:
-                try:
-                    wait_until(lambda: second.poll() is not None or "waiting" in clone.run(jobs), "the script waits")
-                    clone.run("docker compose up --detach --scale worker=3 worker")
-                    output, _ = second.communicate()
-                finally:
-                    second.kill()
-            assert (first.wait(), second.returncode) == (0, 0), output
-        finally:
-            first.kill()
-    assert "waits for its turn" in output
-    assert "epoch 9" in output
-    run = clone.folder / "runs/own_loop"
-    for name in ("out/hash.txt", "best.pt"):
-        assert returned_file(run, name).read_bytes() == (local / name).read_bytes()
-    assert owners(run) == {OWNER}
-    shutil.rmtree(run)
+    variables = "PARAMSERVER_SERVER=server:50051", "PARAMSERVER_NAME=loop", "PARAMSERVER_WORKERS=2", "OMP_NUM_THREADS=1"
+    options = " ".join(f"--env {variable}" for variable in variables)
+
+    with ExitStack() as stack:
+
+        def start_client(own_options: str, command: str = "") -> subprocess.Popen[str]:
+            client = stack.enter_context(clone.start(f"exec docker compose run --rm -T {own_options} client {command}"))
+            stack.callback(client.kill)
+            return client
+
+        # Without workers, the job file cannot end, so the program has to wait.
+        clone.environment["JOB"] = "huber.toml"
+        clone.run("docker compose up --detach --build --wait server")
+        clients = [start_client("")]
+        wait_until(lambda: "Huber" in clone.run(jobs), "the job file is submitted")
+        for rank in range(2):
+            own_options = f"{options} --env PARAMSERVER_RANK={rank} --workdir /tmp"
+            clients.append(start_client(own_options, "python /job/folder/loop.py"))
+        wait_until(lambda: clients[1].poll() is not None or "waiting" in clone.run(jobs), "the program waits")
+        assert clients[1].poll() is None, clients[1].communicate()
+        clone.run("docker compose up --detach --scale worker=3 worker")
+        outputs = [client.communicate()[0] for client in clients]
+    assert [client.returncode for client in clients] == [0, 0, 0], outputs
+    assert printed_hash(outputs[1]) == printed_hash(local)
     only_run(clone, calm)
-    # The command of the documentation finds the finished run, and brings its files again.
-    clone.run("JOB=own_loop.py docker compose up --scale worker=3 --exit-code-from client")
-    assert returned_file(run, "best.pt").read_bytes() == (local / "best.pt").read_bytes()
 
 
-def test_a_script_gets_its_arguments_and_enough_shared_memory_for_pictures(clone: Shell) -> None:
-    use_scripts(clone)
-    (clone.folder / "examples/pictures.py").write_text(PICTURES, encoding="utf-8")
-    give_to_owner(clone.folder / "examples")
-    clone.environment["JOB"] = "pictures.py --size 224"
-    assert "finished with ['--size', '224']" in clone.run(UP.replace("worker=2", "worker=1"))
-
-
-def peak_memory(clone: Shell, service: str) -> int:
-    """Return the largest peak of resident memory among the processes of a container, in bytes; 0 if it has ended."""
-    output = clone.run(f"docker compose exec -T {service} sh -c 'grep -h VmHWM /proc/[0-9]*/status'", status=None)
-    return max(map(int, re.findall(r"VmHWM:\s+(\d+) kB", output)), default=0) << 10
-
-
-def test_a_large_file_comes_back_after_an_interruption_without_passing_through_memory(clone: Shell) -> None:
-    (clone.folder / "examples/large.py").write_text(LARGE, encoding="utf-8")
-    give_to_owner(clone.folder / "examples")
-    clone.environment |= {"COMPOSE_FILE": TEAM, "JOB": "large.py"}
-    clone.run("docker compose up --detach --build worker client")
-    wait_until(lambda: "ready" in clone.run("docker compose logs client"), "the script starts")
-    before = {service: peak_memory(clone, service) for service in ("server", "client")}
-    # The client misses the end of the job, and then loses its connection.
-    clone.run("docker compose pause client; touch examples/.go")
-    wait_until(lambda: " done " in clone.run("docker compose exec -T server paramserver jobs"), "the file is uploaded")
-    peaks = {"server": peak_memory(clone, "server"), "client": 0}
-    clone.run("docker compose kill client; docker compose up --detach --no-deps client")
-
-    def has_ended() -> bool:
-        peaks["server"] = max(peaks["server"], peak_memory(clone, "server"))
-        peaks["client"] = max(peaks["client"], peak_memory(clone, "client"))
-        return not clone.run("docker compose ps --quiet client")
-
-    wait_until(has_ended, "the client ends")
-    assert "model.pt) are in runs/large/files-" in clone.run("docker compose logs --tail 1 client")
-    run = clone.folder / "runs/large"
-    with returned_file(run, "model.pt").open("rb") as file:
-        assert hashlib.file_digest(file, "sha256").hexdigest() == returned_file(run, "digest").read_text()
-    print({service: f"{before[service] / 1e6:.0f} MB, then {peak / 1e6:.0f} MB" for service, peak in peaks.items()})
-    assert all(0 < peak < before[service] + 200e6 for service, peak in peaks.items())
+def test_the_workers_of_a_team_train_a_job_from_a_folder_that_they_cannot_see(clone: Shell, tmp_path: Path) -> None:
+    mine = tmp_path / "mine"
+    mine.mkdir()
+    shutil.copy(ROOT / "examples/penguins.csv", mine)
+    (mine / "mine.toml").write_text(JOB, encoding="utf-8")
+    (mine / "model.py").write_text(SLOW_MODEL.format(marker="/"), encoding="utf-8")
+    calm = ps.train(ps.Job.from_toml(mine / "mine.toml"), workers=0)
+    give_to_owner(mine)
+    clone.environment["COMPOSE_FILE"] = TEAM
+    clone.run("docker compose up --detach --build --wait --scale worker=2 server worker")
+    clone.run(f"FOLDER={mine} JOB=mine.toml docker compose run --rm -T --no-deps client")
+    only_run(clone, calm)
 
 
 @pytest.mark.parametrize("use", ["huber.py:Huber", "net.py:network"])
@@ -318,7 +251,7 @@ def test_a_model_predicts_on_the_host_with_another_key_from_a_renamed_folder(
 ) -> None:
     examples = clone.folder / "examples"
     if use.startswith("net"):
-        use_scripts(clone)
+        use_pytorch(clone)
     (examples / "net.py").write_text(NETWORK, encoding="utf-8")
     (examples / "rows.csv").write_text("x,y\n" + "".join(f"{n / 20},{n / 10 + 0.5}\n" for n in range(20)))
     job = f'task.use = "{use}"\ndata.source = "rows.csv"\ntrain.steps = 50\n'

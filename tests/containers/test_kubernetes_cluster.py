@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from tests.containers.commands import ROOT, SLOW_MODEL, Shell, hashing_script, returned_file, wait_until
+from tests.containers.commands import PYTORCH_LOOP, ROOT, SLOW_MODEL, Shell, printed_hash, wait_until
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(1800)]
 
@@ -116,17 +116,19 @@ def test_ten_evictions_do_not_change_the_result(example: Shell) -> None:
     assert json.loads((example.folder / "training/result.json").read_bytes())["theta_sha256"] in calm
 
 
-def test_a_script_ends_like_a_local_run_and_its_files_are_on_the_volume(example: Shell) -> None:
-    (example.folder / "train.py").write_text(hashing_script(), encoding="utf-8")
+def test_a_pytorch_loop_ends_like_a_local_run_and_its_files_are_on_the_volume(example: Shell) -> None:
+    (example.folder / "train.py").write_text(PYTORCH_LOOP, encoding="utf-8")
     edit(example.folder / "kustomization.yaml", "- job.toml", "- train.py")
-    edit(example.folder / "server.yaml", "/job/files/job.toml", "/job/files/train.py")
-    assert "epoch 9" in example.run(printed("paramserver key"))
+    edit(example.folder / "server.yaml", "/job/files/job.toml", "--processes=2, /job/files/train.py")
+    edit(example.folder / "server.yaml", 'WORLD_SIZE, value: "4"', 'WORLD_SIZE, value: "1"')
+    output = example.run(printed("paramserver key"))
     wait_for_end(example, "Complete")
     # The bits depend on the CPU, so the local run is in the cluster too.
     example.run(printed("kubectl cp").replace("kubectl delete pod files --now", "kubectl cp train.py files:/tmp/"))
-    example.run("kubectl exec files -- sh -ec 'cd /tmp; paramserver launch --processes 1 train.py'")
-    for name in ("out/hash.txt", "best.pt"):
-        example.run(f"kubectl exec files -- cmp /tmp/{name} {returned_file(Path('/job/runs/training'), name)}")
+    local = example.run("kubectl exec files -- sh -ec 'cd /tmp; paramserver launch --processes 2 train.py'")
+    assert printed_hash(output) == printed_hash(local)
+    example.run("kubectl exec files -- cmp /tmp/model.pt /job/runs/model.pt")
+    assert (example.folder / "training/theta.npz").exists()
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import http.client
 import re
-import shutil
 import socket
 import sys
 from contextlib import ExitStack, closing
-from pathlib import Path
 from typing import Any
 from urllib.parse import urljoin, urlsplit
 
@@ -114,20 +112,31 @@ def test_a_failed_job_keeps_its_curve_without_a_state_directory(cluster: Cluster
         assert client.curve("x", 1).losses == [losses[-1]]
 
 
+PRINTING_MODEL = """
+from paramserver.tabular.models.linear import LinearRegression
+
+class Model(LinearRegression):
+    def loss_and_grad(self, params, batch):
+        print("step", batch.place[2])
+        if batch.place[2] == {failing_step}:
+            raise ValueError("planted")
+        return super().loss_and_grad(params, batch)
+"""
+
+
 @pytest.mark.long
-@pytest.mark.timeout(400)
-@pytest.mark.parametrize(("fault", "state", "steps"), [("", "done", 12), ("raise@validation 0 1", "failed", 8)])
-def test_a_script_keeps_its_curve_and_its_output(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, fault: str, state: str, steps: int
+@pytest.mark.parametrize(("fault", "state", "steps"), [(False, "done", 12), (True, "failed", 8)])
+def test_a_job_keeps_its_curve_and_its_output_after_a_restart(
+    cluster: Cluster, fault: bool, state: str, steps: int
 ) -> None:
-    pytest.importorskip("torch", reason="needs PyTorch: make test-all")
-    monkeypatch.setenv("DISTURB", fault)
-    shutil.copy(Path(__file__).parents[1] / "torch/loop/folds.py", cluster.folder)
-    (cluster.folder / "settings.json").write_text('{"folds": 1, "scale": 1}', encoding="utf-8")
+    (cluster.folder / "model.py").write_text(PRINTING_MODEL.format(failing_step=8 if fault else None), encoding="utf-8")
     control = cluster.server("127.0.0.1:0", "--state", "state")
-    cluster.start("cli", "launch", "--server", control.address, "--processes", "1", "folds.py").wait(300)
-    # The log has the script's traceback, which the cluster would take for a fault.
-    next(cluster.folder.glob("*-cli.log")).unlink()
+    worker = cluster.worker(control, "w", "--once")
+    data = {"source": "builtin:linear", "shards": 1}
+    control.submit({"task": {"use": "model.py:Model"}, "data": data, "train": {"steps": 12}})
+    assert worker.wait(40) == fault
+    # The log has the model's traceback, which the cluster would take for a fault.
+    next(cluster.folder.glob("*-worker.log")).unlink()
     job_id = control.status().job_id
 
     def start_next_job() -> None:
@@ -148,10 +157,10 @@ def test_a_script_keeps_its_curve_and_its_output(
             poller.poll()
             view = poller.view_of(job_id)
             assert (view.status.state, len(view.timeline.losses)) == (state, steps)
-            assert ("exit status 1" in diagnose(view)[0].evidence) == bool(fault)
+            assert ("planted" in diagnose(view)[0].evidence) == fault
             assert view.opened is not None
-            assert b"step 0 7\n" in view.opened.output
-            assert (b"ValueError: planted" in view.opened.output) == bool(fault)
+            assert b"step 7\n" in view.opened.output
+            assert (b"ValueError: planted" in view.opened.output) == fault
 
 
 def test_nothing_is_served_or_logged_without_the_secret(cluster: Cluster) -> None:

@@ -20,7 +20,6 @@ FULL = "snapshot in state: No space left on device"
 RANKS = '{"program": {"has_ranks": true}}'
 NO_RANKS = '{"program": {"has_ranks": false}}'
 SITES = '{"data": {"sites": 4}}'
-SCRIPT = '{"script": {}}'
 
 #: Workers that wait for another worker.
 HELD_UP = [worker(name, 1, 0.1, 8.9) for name in "abc"]
@@ -111,14 +110,13 @@ def test_a_slow_worker_is_shown_with_its_numbers_and_a_remedy() -> None:
         (SITES, {"wire.push", "submit"}),
         (RANKS, {"new job name"}),
         (NO_RANKS, {"take over", "new job name"}),
-        (SCRIPT, {"take over", "start the script"}),
     ],
 )
 def test_the_advice_fits_the_kind_of_job(job: str, advice: set[str]) -> None:
     rising = pb.TimelineResponse(losses=[1.1**step for step in range(50)])
     view = seen(status(*HELD_UP, worker("d"), worker("e", 1, 8, 0), job_json=job), timeline=rising)
     remedies = " ".join(each.remedy for each in diagnose(view))
-    phrases = "take over", "wire.push", "submit", "new job name", "start the script"
+    phrases = "take over", "wire.push", "submit", "new job name"
     assert {phrase for phrase in phrases if phrase in remedies} == advice
 
 

@@ -39,7 +39,7 @@ def test_a_server_and_two_workers_print_slope_and_intercept_in_sync_and_async(tm
 
 def test_two_workers_that_each_own_a_file_fit_the_line_of_all_rows(tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    section = README.partition("## The client")[2].partition("\n## ")[0]
+    section = README.partition("## Job files and the client")[2].partition("\n## ")[0]
     serve, *workers, train = map(shlex.split, re.findall(r"^\$ paramserver (.*)", section, re.MULTILINE))
     cluster = Cluster(tmp_path)
     try:

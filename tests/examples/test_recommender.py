@@ -20,7 +20,7 @@ from tests.support.processes.cluster import subprocess_env
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 ROOT = Path(__file__).parents[2]
-LAUNCH = "-m", "paramserver.cli", "launch", "--program", "--processes", "2"
+LAUNCH = "-m", "paramserver.cli", "launch", "--processes", "2"
 
 
 def last_score(folder: Path, *arguments: str) -> float:

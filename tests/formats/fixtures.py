@@ -51,9 +51,9 @@ class Fixture(NamedTuple):
 
 MODELS = Fixture("models", "MODEL_FORMAT", MODEL_FORMAT, samples.write_models)
 RUNS = Fixture("runs", "STATE_FORMAT", STATE_FORMAT, samples.write_runs)
-SCRIPT = Fixture("script", "STATE_FORMAT", STATE_FORMAT, samples.write_script)
+PROGRAM = Fixture("program", "STATE_FORMAT", STATE_FORMAT, samples.write_program)
 SERVER = Fixture("server", "STATE_FORMAT", STATE_FORMAT, samples.write_server)
-ALL = MODELS, RUNS, SCRIPT, SERVER
+ALL = MODELS, RUNS, PROGRAM, SERVER
 
 
 def kept_files(folder: Path) -> list[Path]:
@@ -64,7 +64,7 @@ def kept_files(folder: Path) -> list[Path]:
 def without_machine(name: str, data: bytes, project: Path) -> bytes:
     """Return a file without the paths and the name of this machine. Exit if they are in a file with a checksum."""
     host = rb"(?<= on )%s\b" % re.escape(socket.gethostname()).encode()
-    if name.endswith(("origin.json", "result.json", ".jsonl")):
+    if name.endswith(("job.json", "origin.json", "result.json", ".jsonl")):
         data = re.sub(host, b"host", data.replace(bytes(project), b"/project"))
     content = data
     if zipfile.is_zipfile(io.BytesIO(data)):

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 import paramserver as ps
-from paramserver.models.loading.session_objects import SUFFIX
+from paramserver.models.files.saved_files import PICKLE_SUFFIX
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 from tests.formats import samples
 from tests.formats.fixtures import EXPECTED_FILE, kept_files, without_machine
@@ -111,7 +111,9 @@ def main() -> None:
         files = [*map(Path, ("new.csv", *_CODE)), *(file for name in expected for file in kept_files(Path(name)))]
         # A pickle works only with the Python and the libraries that wrote it.
         contents = {
-            file: without_machine(file.name, file.read_bytes(), Path.cwd()) for file in files if file.suffix != SUFFIX
+            file: without_machine(file.name, file.read_bytes(), Path.cwd())
+            for file in files
+            if file.suffix != PICKLE_SUFFIX
         }
     for file, data in contents.items():
         (folder / file).parent.mkdir(parents=True, exist_ok=True)

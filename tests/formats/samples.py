@@ -5,13 +5,15 @@ All functions work in the current directory, which `write_project` fills. Editin
 
 from __future__ import annotations
 
-import json
 import math
+import os
 from collections.abc import Iterator
 from contextlib import chdir, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
+
+import numpy as np
 
 import paramserver as ps
 from paramserver.server.storage.wal_reader import reach, segments
@@ -26,7 +28,7 @@ from tests.support.processes.servers import kill
 from tests.support.security.named_keys import add
 
 STEPS = 8
-#: The step at which the unfinished run and the running job are interrupted.
+#: The step at which the unfinished run and the running job are interrupted, and at which the program ends.
 INTERRUPTED_STEP = 5
 #: The running job's snapshot has this many steps, and its log has the others.
 SNAPSHOT_STEP = 3
@@ -34,29 +36,27 @@ SNAPSHOT_STEP = 3
 #: One row has an empty cell, and one a city that the models have never seen.
 NEW_ROWS = "age,city,shop\n23,Oslo,3\n61,Zürich,11\n,Lima,7\n40,Kyiv,5\n"
 
-_LOOP = """
-import json
-from pathlib import Path
+#: It hides the user and the machine, which the server would store. Its length is not a part of its code or arguments,
+#: so a longer run continues a shorter one.
+_PROGRAM = """
+import getpass
+import os
+import socket
 
-import torch
-from torch.utils.data import DataLoader, TensorDataset
+import numpy as np
 
-from paramserver.torch import join
+import paramserver as ps
 
-x = torch.arange(8.0).reshape(4, 2) / 8
-loader = DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), batch_size=2)
-model = torch.nn.Linear(2, 1, bias=False)
-torch.nn.init.zeros_(model.weight)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.125, momentum=0.5)
-run = join(model, optimizer)
-for epoch in run.epochs(2):
-    for step in run.steps(loader):
-        Path("computed").touch()
-        optimizer.zero_grad()
-        for inputs, labels in step:
-            step.backward(torch.nn.functional.mse_loss(model(inputs), labels))
-        optimizer.step()
-Path("weights.json").write_text(json.dumps(model.weight.tolist()))
+getpass.getuser = lambda: "user"
+socket.gethostname = lambda: "host"
+
+init = {"w": np.zeros(2)}
+steps = int(os.environ["PROGRAM_STEPS"])
+with ps.connect(init=init, steps=steps, optimizer="sgd", learning_rate=0.25, momentum=0.5) as server:
+    for step in server.steps():
+        with open("computed.txt", "a") as file:
+            print(step, file=file)
+        server.push({"w": server.pull()["w"] - [1, 2]})
 """
 
 
@@ -73,7 +73,7 @@ def write_project() -> None:
         "own.py": f"from {LogisticRegression.__module__} import LogisticRegression as Base\nclass Own(Base): ...\n",
         "worker/line.csv": "x,y\n" + "".join(f"{n / 8},{n / 4 + 1.5}\n" for n in range(8)),
         "worker/slow.py": slow_model(0) + '\nprint("the model is loaded")\n',
-        "script/loop.py": _LOOP,
+        "program/fit.py": _PROGRAM,
     }
     for name, text in files.items():
         Path(name).parent.mkdir(exist_ok=True)
@@ -111,14 +111,13 @@ def predictions(model: Any) -> list[float]:
     return [float(value) for value in model.predict_proba("new.csv")[:, 1]]
 
 
-def launch_loop(*options: str) -> None:
-    # A script is sent with all files of its folder.
-    with chdir("script"):
-        assert run_cli("launch", *options, "loop.py") == 0
-
-
-def loop_weights() -> list[float]:
-    return list(json.loads(Path("script/weights.json").read_text(encoding="utf-8"))[0])
+def launch_program(run: Path, steps: int) -> list[float]:
+    """Launch the program for this total number of steps, and return its θ."""
+    run = run.absolute()
+    with chdir("program"), patch.dict(os.environ, PROGRAM_STEPS=str(steps)):
+        assert run_cli("launch", "--processes", "1", "--run", str(run), "fit.py") == 0
+    with np.load(run / "theta.npz") as theta:
+        return [float(value) for value in theta["w"]]
 
 
 @contextmanager
@@ -172,14 +171,9 @@ def write_runs(folder: Path) -> dict[str, Any]:
 
 
 @anonymous()
-def write_script(folder: Path) -> dict[str, Any]:
-    """Write the `state` of a server that has run the PyTorch script, and a local `run` of it; return its weights."""
-    with server_on(folder / "state") as (_, control):
-        launch_loop("--server", control.address, "--name", "loop")
-        control.process.terminate()
-        control.process.wait()
-    launch_loop("--processes", "1", "--run", str(folder / "run"))
-    return {"weights": loop_weights()}
+def write_program(folder: Path) -> dict[str, Any]:
+    """Write the `run` of a launched program; return its θ, and that of a longer run."""
+    return {"theta": launch_program(folder / "run", INTERRUPTED_STEP), "longer": launch_program(Path("longer"), STEPS)}
 
 
 @anonymous()

@@ -13,7 +13,7 @@ from paramserver.training.client import RunClient
 from paramserver.training.results.result import read_without_model
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.formats import samples
-from tests.formats.fixtures import ALL, MODELS, RUNS, SCRIPT, SERVER, Fixture, shape_of
+from tests.formats.fixtures import ALL, MODELS, PROGRAM, RUNS, SERVER, Fixture, shape_of
 from tests.support.processes.cluster import until
 from tests.support.security.named_keys import key_service
 
@@ -28,8 +28,6 @@ def assert_same(found: list[float], expected: list[float], fixture: Fixture) -> 
 @pytest.mark.parametrize("fixture", ALL, ids=lambda fixture: fixture.kind)
 @pytest.mark.ci
 def test_new_files_have_the_shape_of_the_fixture(fixture: Fixture, project: Path) -> None:
-    if fixture is SCRIPT:
-        pytest.importorskip("torch")
     assert fixture.folder.exists(), "run `make formats`"
     (folder := project / "stored").mkdir()
     fixture.write(folder)
@@ -65,18 +63,19 @@ def test_an_unfinished_run_continues(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @pytest.mark.ci
-def test_a_script_continues_from_its_saved_state(project: Path) -> None:
-    pytest.importorskip("torch")
-    expected = SCRIPT.copy()
-    samples.launch_loop("--processes", "1", "--run", str(project / "stored/run"))
-    assert not Path("script/computed").exists(), SCRIPT.advice
-    assert_same(samples.loop_weights(), expected["weights"], SCRIPT)
+def test_a_launched_program_continues_from_its_saved_state() -> None:
+    expected = PROGRAM.copy()
+    assert_same(samples.launch_program(Path("stored/run"), samples.STEPS), expected["longer"], PROGRAM)
+    computed = Path("program/computed.txt").read_text(encoding="utf-8").split()
+    assert [*map(int, computed)] == [*range(samples.INTERRUPTED_STEP, samples.STEPS)], PROGRAM.advice
 
 
-def test_a_server_keeps_its_finished_script() -> None:
-    SCRIPT.copy()
-    with samples.server_on(Path("stored/state")) as (_, control), closing(RunClient(control.address)) as client:
-        assert [(job.name, job.state) for job in client.jobs()] == [("loop", "done")]
+def test_a_server_keeps_its_finished_program() -> None:
+    expected = PROGRAM.copy()
+    (state,) = Path("stored/run").glob("programs/*/state")
+    with samples.server_on(state) as (_, control), closing(RunClient(control.address)) as client:
+        assert [(job.name, job.state) for job in client.jobs()] == [("fit.py", "done")]
+        assert_same(ps.read(control.address, "fit.py")["w"].tolist(), expected["theta"], PROGRAM)
 
 
 def test_a_server_keeps_its_keys_and_results_and_continues_its_jobs() -> None:

@@ -87,7 +87,7 @@ def test_python_refuses_a_model_or_a_run(use: Callable[[], object], source: Path
         "train job.toml --run old",
         "train job.toml --run old --server 127.0.0.1:1 --detach",
         "launch --run old job.toml",
-        "launch --run old script/loop.py",
+        "launch --run old program/fit.py",
     ],
 )
 def test_a_command_refuses_a_run(command: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -131,8 +131,8 @@ def test_a_default_directory_of_another_version_is_skipped(command: str, name: s
 
 
 def test_a_folder_without_a_model_or_a_run_is_not_another_version() -> None:
-    Path("runs/script/files-0123").mkdir(parents=True)
-    check_folder(Path("runs/script"))
+    Path("runs/other/files-0123").mkdir(parents=True)
+    check_folder(Path("runs/other"))
     check_folder(Path("runs/missing"))
 
 

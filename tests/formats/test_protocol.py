@@ -8,6 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+import paramserver as ps
 from paramserver.launch.ranks.rendezvous import Reporter, serve
 from paramserver.launch.ranks.roles import Member
 from paramserver.launch.ranks.roster import Roster
@@ -15,12 +16,9 @@ from paramserver.wire.errors import ProtocolError
 from paramserver.wire.security.keys import new_key
 from paramserver.wire.transport import grpc_channels
 from paramserver.wire.versions import PROTOCOL
-from paramserver.worker.options import WorkerOptions
-from paramserver.worker.supervision import WorkerSupervisor
 from tests.formats import baseline
 from tests.formats.fixtures import PROTOCOL_BASELINE
-from tests.formats.samples import table_job
-from tests.support.processes.cluster import Cluster, until
+from tests.support.processes.cluster import Cluster
 from tests.support.protocol import SERVICES
 from tests.support.security.named_keys import call
 
@@ -62,11 +60,11 @@ def test_only_the_public_services_accept_calls_without_a_version(
     assert services == {"ParameterService", "TrainingService", "ControlService"}
 
 
-def test_the_worker_of_one_script_ends_with_the_reason(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    options = WorkerOptions(cluster.server().address, "w", str(cluster.folder))
+def test_the_worker_of_a_program_ends_with_the_reason(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    address = cluster.server().address
     speak(monkeypatch, NEXT)
-    with WorkerSupervisor(options, job=("job", table_job())) as worker, pytest.raises(ProtocolError, match=REFUSAL):
-        until(worker.check, "the refusal", 10)
+    with pytest.raises(ProtocolError, match=REFUSAL):
+        ps.connect(address, "job", init={"w": 0.0}, workers=1, rank=0, timeout_s=10)
 
 
 def test_a_rank_of_another_protocol_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,9 +17,9 @@ from paramserver.snapshots.files import newest_snapshots
 from tests.support.processes.cluster import DEADLINE_S, subprocess_env, until
 from tests.support.workloads.launched_kinds import STEPS, Project
 
-PROGRAM = "-m paramserver.cli launch --processes 2 --program fit.py"
+PROGRAM = "-m paramserver.cli launch --processes 2 fit.py"
 JOB_FILE = "-m paramserver.cli launch job.toml"
-SCRIPT = "-m paramserver.cli launch --processes 2 train.py"
+PYTORCH = "-m paramserver.cli launch --processes 2 train.py"
 TWO_SERVERS = "-m paramserver.cli train job.toml --servers 2 --workers 1"
 
 LOCAL_CLUSTER = """
@@ -51,7 +51,7 @@ class Commands(Project):
         return self.processes[-1]
 
     def train_a_little(self, command: str, **variables: str) -> subprocess.Popen[bytes]:
-        if command == SCRIPT:
+        if command == PYTORCH:
             pytest.importorskip("torch")
         self.slow.touch()
         process = self.start(command, **variables)
@@ -76,7 +76,7 @@ def project(tmp_path: Path) -> Iterator[Commands]:
     "command",
     [
         pytest.param(PROGRAM, marks=pytest.mark.ci),
-        *(pytest.param(each, marks=pytest.mark.long) for each in (JOB_FILE, SCRIPT, TWO_SERVERS, "local.py")),
+        *(pytest.param(each, marks=pytest.mark.long) for each in (JOB_FILE, PYTORCH, TWO_SERVERS, "local.py")),
     ],
 )
 def test_a_slow_save_outlasts_a_repeated_sigterm_and_loses_no_step(project: Commands, command: str) -> None:
@@ -115,14 +115,14 @@ def test_a_second_ctrl_c_ends_the_wait_and_names_the_saved_step(project: Command
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("command", [PROGRAM, JOB_FILE, SCRIPT, TWO_SERVERS])
+@pytest.mark.parametrize("command", [PROGRAM, JOB_FILE, TWO_SERVERS])
 def test_a_failed_save_is_reported_with_the_saved_step(project: Commands, command: str) -> None:
     process = project.train_a_little(command)
     project.full.touch()
     process.terminate()
     assert process.wait(DEADLINE_S) == 143
     assert "No space left on device" in project.output()
-    assert ("step 0 is saved" if command == SCRIPT else "The last saved step is 0") in project.output()
+    assert "The last saved step is 0" in project.output()
 
 
 @pytest.mark.long

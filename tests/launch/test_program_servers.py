@@ -1,4 +1,4 @@
-"""`paramserver launch --program` with several servers."""
+"""`paramserver launch` with a program and several servers."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Launches:
     def start(self, options: str, *held_steps: int) -> None:
         for step in held_steps:
             (self.folder / f"hold-{step}").touch()
-        words = f"launch --program --processes {RANKS} --run run {options} fit.py {self.folder}".split()
+        words = f"launch --processes {RANKS} --run run {options} fit.py {self.folder}".split()
         environment = subprocess_env() | {"TMPDIR": str(self.folder / "tmp")}
         with (self.folder / "output").open("wb") as output:
             command = [sys.executable, "-m", "paramserver.cli", *words]

@@ -92,7 +92,7 @@ def nodes(code: Path) -> Iterator[dict[str, Callable[[], None]]]:
 
 @pytest.mark.long
 def test_ray_matches_a_local_run_bit_for_bit_even_if_it_loses_nodes(
-    nodes: dict[str, Callable[[], None]], code: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    nodes: dict[str, Callable[[], None]], code: Path, tmp_path: Path
 ) -> None:
     def lose_nodes(update: ps.Update) -> None:
         if left and update.step >= 300 - 100 * len(left):
@@ -110,10 +110,6 @@ def test_ray_matches_a_local_run_bit_for_bit_even_if_it_loses_nodes(
     assert result.theta_sha256 == calm.theta_sha256
     with ps.RayCluster(workers=2) as cluster:
         result = ps.train(job(FAST), server=cluster, run=False)
-        (tmp_path / "project").mkdir()
-        (script := tmp_path / "project/echo.py").write_text("import sys\nprint(sys.argv[1])")
-        cluster.launch(script, "from Ray")
-    assert "from Ray\n" in capsys.readouterr().out
     assert (result.theta_sha256, len(result.gradient_counts)) == (calm.theta_sha256, 1)
     with pytest.raises(ps.RequestError, match="does not run"):
         cluster()

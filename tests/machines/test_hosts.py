@@ -7,7 +7,6 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -46,47 +45,17 @@ signs = os.path.join(os.path.dirname(os.environ["HOME"]), "signs")
 torch.manual_seed(0)
 loader = DataLoader(TensorDataset(torch.randn(960, 4), torch.randn(960, 1)), batch_size=12, shuffle=True)
 model = make()
-optimizer = torch.optim.SGD(model.parameters(), float(open("rate.txt").read()), momentum=0.9)
-run = paramserver.torch.join(model, optimizer)
-for step in run.steps(loader):
-    print("step", step.number)
-    for x, y in step:
-        open(os.path.join(signs, socket.gethostname()), "w").close()
-        time.sleep(os.path.exists(os.path.join(signs, "slow")))
-        step.backward(torch.nn.functional.mse_loss(model(x), y))
-    optimizer.step()
-    optimizer.zero_grad()
-if run.is_main:
+rate = float(open("rate.txt").read())
+with paramserver.torch.connect(model, loader, epochs=1, optimizer="sgd", learning_rate=rate, momentum=0.9) as run:
+    for epoch in run.epochs():
+        for x, y in run.batches():
+            print("step", run.step)
+            open(os.path.join(signs, socket.gethostname()), "w").close()
+            time.sleep(os.path.exists(os.path.join(signs, "slow")))
+            torch.nn.functional.mse_loss(model(x), y).backward()
+            run.push()
+if run.rank == 0:
     open("weights.txt", "w").write(model.weight.detach().numpy().tobytes().hex())
-""",
-    "share.py": """
-import os, socket, time, torch
-from pathlib import Path
-from paramserver.torch import Variables, join, main_first
-
-signs, host = Path.home().parent / "signs", socket.gethostname()
-with main_first():
-    if not (cache := Path.home() / "data.pt").exists():
-        torch.save(torch.arange(48.0).reshape(12, 4), cache)
-model, totals = torch.nn.Linear(4, 1), Variables(cells=0, batches=[], hosts=[])
-run = join(model, totals)
-for epoch in run.epochs(1000):
-    totals.cells, totals.batches, totals.hosts = 0, [], []
-    for step in run.steps([torch.load(cache)]):
-        for x in step:
-            step.backward(model(x).mean())
-            run.add(totals, cells=int(x.sum()))
-    for batch in run.divide(6):
-        if epoch == 1 and run.is_main and not (signs / "killed").exists():
-            (signs / "killed").touch()
-            os.kill(os.getpid(), 9)
-        run.add(totals, batches=[batch], hosts=[host])
-    assert (totals.cells, totals.batches) == (sum(range(48)), [*range(6)])
-    time.sleep(0.5)
-    if run.broadcast(run.is_main and epoch > 1 and len({*totals.hosts}) == 3):
-        break
-with main_first():
-    (signs / host).write_text(run.digest().hex())
 """,
     "fit.py": PROGRAM,
     "table.py": launched_table.PROGRAM,
@@ -147,9 +116,12 @@ def commands(machines: list[Machine]) -> list[str]:
     ]
 
 
-def test_a_project_trains_on_three_hosts_and_continues_after_ctrl_c(machines: list[Machine], tmp_path: Path) -> None:
+def test_a_pytorch_loop_trains_on_three_hosts_and_continues_after_ctrl_c(
+    machines: list[Machine], tmp_path: Path
+) -> None:
     log, weights, signs = tmp_path / "launch.log", tmp_path / "project/weights.txt", tmp_path / "signs"
-    assert launch(machines, "--run", "runs/local", "--shards", "3", "train.py").wait(DEADLINE_S) == 0, log.read_text()
+    local = launch(machines, "--run", "runs/local", "--processes", "3", "train.py")
+    assert local.wait(DEADLINE_S) == 0, log.read_text()
     expected = weights.read_text()
     for file in (weights, signs / "machine0"):
         file.unlink()
@@ -167,15 +139,7 @@ def test_a_project_trains_on_three_hosts_and_continues_after_ctrl_c(machines: li
     (signs / "slow").unlink()
     assert launch(machines, *words).wait(DEADLINE_S) == 0, log.read_text()
     assert "step 0\n" not in log.read_text()
-    assert (tmp_path / "project/runs/train/files/weights.txt").read_text() == expected
-    assert not weights.exists()
-
-
-def test_hosts_share_totals_and_decisions_through_a_death(machines: list[Machine], tmp_path: Path) -> None:
-    status = launch(machines, "--hosts", "localhost,machine1,machine2", "share.py").wait(2 * DEADLINE_S)
-    assert status == 0, (tmp_path / "launch.log").read_text()
-    assert (tmp_path / "signs/killed").exists()
-    assert len({(tmp_path / "signs" / each.name).read_text() for each in machines}) == 1
+    assert weights.read_text() == expected
 
 
 def test_a_lost_connection_is_restored_and_a_killed_launcher_leaves_no_process(
@@ -183,14 +147,14 @@ def test_a_lost_connection_is_restored_and_a_killed_launcher_leaves_no_process(
 ) -> None:
     (tmp_path / "project/wait.py").write_text("import time\ntime.sleep(3600)")
 
-    def scripts() -> set[int]:
+    def ranks() -> set[int]:
         return {each.pid for each in machines[1].processes() if each.command.endswith("wait.py")}
 
     launcher = launch(machines, "--hosts", "machine1", "wait.py")
-    before = until(scripts, "the script")
+    before = until(ranks, "the program")
     (ssh,) = (each for each in machines[0].processes() if "BatchMode" in each.command)
     os.kill(ssh.pid, signal.SIGKILL)
-    until(lambda: scripts() and not scripts() & before, "a new process in place of the old one")
+    until(lambda: ranks() and not ranks() & before, "a new process in place of the old one")
     launcher.send_signal(signal.SIGKILL)
     until(lambda: not commands(machines), "the end of all processes")
 
@@ -226,104 +190,12 @@ def test_a_host_that_refuses_the_login_is_named(machines: list[Machine], tmp_pat
     until(lambda: not commands(machines), "the end of all processes")
 
 
-#: Writes a large file only once, so a second attempt must get it back from where the first one has left it.
-LARGE = """
-import hashlib, os, time
-from pathlib import Path
-
-signs = Path.home().parent / "signs"
-(signs / "started").touch()
-while not (signs / "go").exists():
-    time.sleep(0.1)
-if not (signs / "digest").exists():
-    digest = hashlib.sha256()
-    with open("model.pt", "wb") as file:
-        for _ in range(MEGABYTES):
-            digest.update(block := os.urandom(10**6))
-            file.write(block)
-    (signs / "digest").write_text(digest.hexdigest())
-"""
-
-
-def peak_memory(machine: Machine) -> dict[int, int]:
-    """Return the peak of each process's resident memory, in bytes."""
-    peaks = {}
-    for process in machine.processes():
-        with suppress(OSError, IndexError):
-            peaks[process.pid] = (
-                int(Path(f"/proc/{process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) << 10
-            )
-    return peaks
-
-
-def start_large(machines: list[Machine], tmp_path: Path, megabytes: int = 300) -> Process:
-    (tmp_path / "project/large.py").write_text(LARGE.replace("MEGABYTES", str(megabytes)))
-    return launch(machines, "--hosts", "machine1", "large.py")
-
-
-def has_large_file(machine: Machine, tmp_path: Path) -> bool:
-    command = ["sha256sum", "project/runs/large/files/model.pt"]
-    output, _ = machine.start(command, stdout=subprocess.PIPE, text=True).communicate()
-    return bool(output.startswith((tmp_path / "signs/digest").read_text()))
-
-
-def test_a_large_file_comes_back_without_passing_through_memory(machines: list[Machine], tmp_path: Path) -> None:
-    launcher = start_large(machines, tmp_path, megabytes=1000)
-    until((tmp_path / "signs/started").exists, "the script")
-    before = peak_memory(machines[0]) | peak_memory(machines[1])
-    peaks = dict(before)
-    (tmp_path / "signs/go").touch()
-
-    def has_ended() -> bool:
-        peaks.update(peak_memory(machines[0]) | peak_memory(machines[1]))
-        return launcher.poll() is not None
-
-    until(has_ended, "the end of the run", DEADLINE_S)
-    assert launcher.returncode == 0, (tmp_path / "launch.log").read_text()
-    assert has_large_file(machines[0], tmp_path)
-    growth = max(peaks[pid] - before[pid] for pid in before)
-    print(f"the largest growth of a process is {growth / 1e6:.0f} MB")
-    assert growth < 200e6
-
-
-def test_a_large_file_comes_back_after_a_cut_connection(machines: list[Machine], tmp_path: Path) -> None:
-    (tmp_path / "signs/go").touch()
-    machines[1].limit(100)
-    launcher = start_large(machines, tmp_path)
-    until(lambda: machines[1].traffic().sent > 3e7, "a part of the upload", DEADLINE_S)
-    machines[1].unplug()
-    until(lambda: not commands(machines[1:]), "the host to give up", DEADLINE_S)
-    launcher.send_signal(signal.SIGINT)
-    assert launcher.wait(DEADLINE_S) != 0
-    assert not [*tmp_path.glob("project/runs/large/files*")]
-    machines[1].plug()
-    machines[1].limit(None)
-    assert start_large(machines, tmp_path).wait(DEADLINE_S) == 0, (tmp_path / "launch.log").read_text()
-    assert has_large_file(machines[0], tmp_path)
-
-
-def test_a_large_file_comes_back_after_a_full_disk(machines: list[Machine], tmp_path: Path) -> None:
-    (tmp_path / "signs/go").touch()
-    (tmp_path / "project/runs").mkdir()
-    # The server's copy fills the first disk, and the client's the second.
-    attempts = (
-        ("size=150m", 1, "the server cannot save the files of the job: No space left on device"),
-        ("remount,size=450m", 2, "No space left on device. The server still has them"),
-        ("remount,size=750m", 0, "the script's files (model.pt) are in runs/large/files-"),
-    )
-    for options, status, last_line in attempts:
-        assert machines[0].start(["mount", "-t", "tmpfs", "-o", options, "none", "project/runs"]).wait() == 0
-        assert start_large(machines, tmp_path).wait(DEADLINE_S) == status, (tmp_path / "launch.log").read_text()
-        assert last_line in (tmp_path / "launch.log").read_text().splitlines()[-1]
-    assert has_large_file(machines[0], tmp_path)
-
-
 def test_a_program_has_the_bits_of_numpy_on_three_hosts_after_kills(machines: list[Machine], tmp_path: Path) -> None:
     signs, log = tmp_path / "signs", tmp_path / "launch.log"
     for step in (10, 20):
         (signs / f"hold-{step}").touch()
     hosts = "localhost,machine1,machine2"
-    launcher = launch(machines, "--program", "--hosts", hosts, "--run", "run", "fit.py", str(signs))
+    launcher = launch(machines, "--hosts", hosts, "--run", "run", "fit.py", str(signs))
     until(lambda: len(held_processes(signs, 10)) == 3, "step 10", DEADLINE_S)
     (rank,) = (each for each in machines[1].processes() if "fit.py" in each.command)
     os.kill(rank.pid, signal.SIGKILL)
@@ -350,7 +222,7 @@ def test_a_program_with_servers_on_hosts_continues_after_ctrl_c_and_a_lost_conne
     signs, log = tmp_path / "signs", tmp_path / "launch.log"
     for step in (10, 20):
         (signs / f"hold-{step}").touch()
-    words = "--program", option, "--hosts", "localhost,machine1,machine2", "--run", "run", "table.py", str(signs)
+    words = option, "--hosts", "localhost,machine1,machine2", "--run", "run", "table.py", str(signs)
     launcher = launch(machines, *words)
     until(lambda: len(held_processes(signs, 10)) == 3, "step 10", DEADLINE_S)
     launcher.send_signal(signal.SIGINT)
@@ -377,7 +249,7 @@ def test_a_host_keeps_its_own_data_and_gets_the_code_of_a_program(machines: list
     own_folder = Path(f"/proc/{sshd.pid}/root{tmp_path}/project")
     (own_folder / "rate.txt").write_text("2")
     (own_folder / "own_data.py").write_text("raise ValueError('an old version')")
-    status = launch(machines, "--program", "--hosts", "localhost,machine1,machine2", "own_data.py").wait(DEADLINE_S)
+    status = launch(machines, "--hosts", "localhost,machine1,machine2", "own_data.py").wait(DEADLINE_S)
     output = (tmp_path / "launch.log").read_text()
     assert status == 0, output
     with np.load(tmp_path / "project/runs/own_data/theta.npz") as theta:

@@ -101,7 +101,7 @@ def test_a_program_with_a_server_on_each_machine_survives_sigterm_and_a_reboot(
     (tmp_path / "fit.py").write_text(launched_table.PROGRAM)
     machines = [network.add() for _ in range(3)]
     env = {RUN_VARIABLE: new_key(), "MASTER_ADDR": machines[0].name}
-    words = "--program", "fit.py", str(tmp_path)
+    words = "fit.py", str(tmp_path)
     result = tmp_path / run.format(name="machine0")
 
     def output() -> list[str]:

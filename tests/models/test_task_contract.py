@@ -4,8 +4,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from paramserver.models.array_values import check_finite
 from paramserver.models.batches import Batch
-from paramserver.models.model import check_finite, initial_parameters, loss_and_gradient, metrics
+from paramserver.models.model import initial_parameters, loss_and_gradient, metrics
 from paramserver.wire.errors import ModelError
 
 PARAMS = {"weight": np.zeros((2, 3), np.float32), "bias": np.zeros(3, np.float32)}

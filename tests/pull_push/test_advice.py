@@ -197,21 +197,20 @@ def launch(folder: Path, words: str, code: str = LAUNCHED) -> str:
 @pytest.mark.ci
 def test_advice_on_interrupted_runs_under_launch(tmp_path: Path) -> None:
     (tmp_path / "crash").touch()
-    assert "repeat the `paramserver launch` command" in launch(tmp_path, "--program fit.py 1")
+    assert "repeat the `paramserver launch` command" in launch(tmp_path, "fit.py 1")
     (tmp_path / "fail").touch()
-    launch(tmp_path, "--program fit.py 1")
+    launch(tmp_path, "fit.py 1")
     (tmp_path / "fail").unlink()
-    output = launch(tmp_path, "--program fit.py 1")
+    output = launch(tmp_path, "fit.py 1")
     assert "continuing the saved run. To start a new run instead, add --name NEW" in output
     assert "continuing at step 2" in output
     assert "result 5.0" in output
-    assert launch(tmp_path, "--program --name NEW fit.py 1").count("pushed") == 5
+    assert launch(tmp_path, "--name NEW fit.py 1").count("pushed") == 5
 
 
 @pytest.mark.long
 def test_advice_on_connect_under_launch(tmp_path: Path) -> None:
-    words = "--program --processes 2 fit.py"
-    assert "Add --program" in launch(tmp_path, "fit.py 1")
+    words = "--processes 2 fit.py"
     for arguments in ("'host:1'", "rank=0, workers=1"):
         code = LAUNCHED.replace("connect(", f"connect({arguments}, ")
         assert "server.rank and server.workers" in launch(tmp_path, f"{words} 1", code)

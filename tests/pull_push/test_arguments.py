@@ -92,7 +92,7 @@ def test_variables_replace_the_address_the_name_the_rank_and_the_workers(
 
 @pytest.mark.parametrize("arguments", [{}, {"name": "n", "workers": 2}])
 def test_a_missing_name_or_rank_names_the_command_that_gives_them(arguments: dict[str, Any]) -> None:
-    with pytest.raises(ps.RequestError, match="paramserver launch --program"):
+    with pytest.raises(ps.RequestError, match="paramserver launch --processes"):
         ps.connect(init={"w": 0.0}, **arguments)
 
 

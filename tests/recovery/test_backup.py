@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 from paramserver.client.connection.backup import back_up
+from paramserver.models.files.archive import join_archive_chunks
 from paramserver.server.jobs.durability.recovery import newest_common_version
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.training.client import RunClient
@@ -24,8 +25,7 @@ from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotAllowed, ParamserverError, RequestError, Unreachable
 from paramserver.wire.security import keys
 from paramserver.wire.security.named_keys import signer_of
-from paramserver.wire.transport.grpc_channels import add_port
-from paramserver.worker.project import close_project, open_project, return_files
+from paramserver.wire.transport.grpc_channels import add_port, open_channel
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 from tests.support.processes.servers import Servers, partitioned
 from tests.support.projects import FILES, job_in, write
@@ -75,10 +75,7 @@ def test_a_new_machine_gets_the_keys_the_queue_and_all_jobs(cluster: Cluster, mo
     write(cluster.folder / "project", FILES)
     job = job_in(cluster.folder / "project").with_all_set().in_folder(cluster.folder / "project")
     with using(alice), RunClient(address, DEADLINE_S) as client:
-        client.submit(job, job_id="returning")
-        write(folder := open_project(address, "returning", job, cluster.folder / "none"), {"best.pt": "best"})
-        return_files(address, "returning", folder)
-        close_project(folder)
+        client.submit(job, job_id="stopped")
         client.stop()
     with (cluster.folder / "slow.py").open("a", encoding="utf-8") as file:
         file.write("print('loaded')\n")
@@ -97,11 +94,15 @@ def test_a_new_machine_gets_the_keys_the_queue_and_all_jobs(cluster: Cluster, mo
         with RunClient(address, DEADLINE_S) as client:
             return b"".join(tensor.tobytes() for tensor in client.result(name)[1].values())
 
+    def project(job_id: str) -> bytes:
+        with open_channel(address) as channel:
+            files = rpc.FileServiceStub(channel)  # type: ignore[no-untyped-call]
+            return join_archive_chunks(files.ReadProject(pb.ReadProjectRequest(job_id=job_id)))
+
     def everything() -> list[Any]:
         with RunClient(address, DEADLINE_S) as client:
             jobs = [(each.job_id, each.name, each.key, each.state, each.steps) for each in client.jobs()]
-            files = client.read_project("a"), client.read_results("returning", lambda returned: returned.summary)
-            return [jobs, *files, [*client.output("finished").output], result("finished")]
+            return [jobs, project("a"), project("stopped"), [*client.output("finished").output], result("finished")]
 
     assert all(before := everything())
     status, said = cluster.run("cli", "backup", "backup", "--server", "@state-0/address")

@@ -7,8 +7,7 @@ import json
 import pytest
 
 from tests.support.processes.cluster import Cluster, until
-from tests.support.processes.servers import kill, start
-from tests.support.workloads.held_line import HeldLine
+from tests.support.workloads.held_line import MODEL, HeldLine
 
 
 @pytest.mark.long
@@ -47,19 +46,23 @@ def test_the_same_command_continues_a_failed_job_after_a_restart(cluster: Cluste
 
 
 @pytest.mark.long
-def test_a_failed_script_does_not_run_again_until_it_is_resumed(cluster: Cluster) -> None:
-    runs = cluster.folder / "runs.txt"
-    (cluster.folder / "broken.py").write_text(f"open({str(runs)!r}, 'a').write('x')\nraise SystemExit(7)\n")
-    server = start(cluster)
-    cluster.worker(server, "w", "--accept-code")
-    assert cluster.run("cli", "launch", "--server", server.address, "--name", "job", "broken.py")[0] == 7
-    reason, before = server.status().reason, runs.read_text()
-    kill(server.process)
-    server = start(cluster, server.address)
-    assert (server.status().state, server.status().reason) == ("failed", reason)
+def test_a_job_that_fails_before_its_first_theta_does_not_run_again_until_it_is_resumed(cluster: Cluster) -> None:
+    line = HeldLine(cluster)
+    runs = line.folder / "runs.txt"
+    failure = f"open({str(runs)!r}, 'a').write('x'); raise ValueError('no first θ')"
+    model = MODEL.replace("return {self.word: np.zeros(batch.x.shape[1])}", failure)
+    (line.folder / "line.py").write_text(model, encoding="utf-8")
+    line.submit("job")
+    line.wait_for("job", "failed")
+    reason, before = line.servers.coordinator.status().reason, runs.read_text()
+    assert "no first θ" in reason
+    line.kill_servers()
+    line.servers.coordinator.joined("w")
+    status = line.servers.coordinator.status()
+    assert (status.state, status.reason) == ("failed", reason)
     assert runs.read_text() == before
-    assert cluster.run("cli", "resume", "job", "--server", server.address)[0] == 0
-    until(lambda: runs.read_text() != before and server.status().state == "failed", "the script to run again")
+    line.run("resume", "job")
+    until(lambda: runs.read_text() != before and line.states() == {"job": "failed"}, "the job to run again")
 
 
 @pytest.mark.long

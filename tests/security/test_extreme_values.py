@@ -21,7 +21,6 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from paramserver import Table, connect
-from paramserver.client.script import job_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import pull_push_pb2 as api
 from paramserver.wire.job.program import program_job, settings_of
@@ -77,7 +76,7 @@ def usual_request(kind: type[Message], job_id: str) -> Message:
     """Return a request that gets beyond the first checks."""
     request: Any = kind()
     values = {"job_id": job_id, "job_json": json.dumps(job()), "worker": "w", "role": "viewer", "last": True}
-    for each in (request, getattr(request, "job", None), getattr(request, "caller", None)):
+    for each in (request, getattr(request, "job", None)):
         for name in (name for name in values if hasattr(each, name)):
             setattr(each, name, values[name])
     if kind in (api.PullRequest, api.PushRequest, pb.OpenProgramRequest):
@@ -247,41 +246,19 @@ def test_no_setting_of_a_job_harms_the_server(team: tuple[Control, ...]) -> None
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["join", "progress", "connections", "peer", "Report", "SaveState", "RunBlock"])
-def test_the_main_process_of_a_members_script_harms_only_that_script(team: tuple[Control, ...], kind: str) -> None:
+def test_the_reports_of_a_members_worker_harm_only_that_members_job(team: tuple[Control, ...]) -> None:
     admin, member = team
-    caller, loop = (
-        pb.Caller(job_id="s", process="raw"),
-        pb.Loop(job_id="s", shards=1, codec="full", save_every_s=1, round=0),
-    )
-    usual: dict[str, Message] = {
-        "Report": pb.ReportRequest(worker="w", job_id="s", planned=1, processes=[{"name": "raw", "is_main": True}]),
-        "join": join(loop=loop),
-        "progress": pb.TrainRequest(progress=pb.Progress(parts=[pb.Part(weight=1, rows=1)], has_sum=True)),
-        "connections": pb.TrainRequest(connections=pb.Connections()),
-        "peer": pb.TrainRequest(peer=pb.Peer(process="raw")),
-        "SaveState": pb.SaveStateRequest(caller=caller),
-        "RunBlock": pb.RunBlockRequest(caller=caller, is_done=True),
-    }
-    methods, script = {name.rpartition("/")[2]: name for name in CALLS}, json.loads(job_of("train.py").to_json())
-    for field, changed in variants(usual[kind], (kind,) if kind in KINDS else ()):
-        member.submit(script, "s")
-        attempt = pb.ReportRequest(attempt=admin.stub.ListJobs(pb.ListJobsRequest()).jobs[-1].submitted_at)
-        send(member.channel, methods["Report"], attempt.SerializeToString() + usual["Report"].SerializeToString())
-        worker = RawWorker(member, "raw", pb.Join())
-        worker.send_bytes(changed if kind == "join" else usual["join"].SerializeToString())
-        if kind != "join":
-            # As a real process does. The server answers later if it first has to verify a saved state.
-            worker.until("job")
-            worker.send(progress=pb.Progress())
-            plan = pb.TrainRequest(progress=pb.Progress(plan=worker.until("round").round.plan.number))
-            if kind in KINDS:
-                worker.send_bytes(plan.SerializeToString() + changed)
-            else:
-                changed = attempt.SerializeToString() + changed if kind == "Report" else changed
-                send(member.channel, methods[kind], changed, pb.SaveStateRequest(last=True).SerializeToString())
+    output = pb.Output(number=1, stream=pb.Output.STREAM_STDOUT, data=b"text")
+    for field, changed in variants(pb.ReportRequest(worker="raw", job_id="own", output=[output])):
+        member.submit(job(data__shards=1), "own")
+        (worker := RawWorker(member, "raw", join().join)).send(join=join().join)
+        worker.until("job")
+        send(member.channel, "/paramserver.v1.WorkerService/Report", changed)
+        request = pb.ReadOutputRequest(job_id="own").SerializeToString()
+        assert send(admin.channel, "/paramserver.v1.ControlService/ReadOutput", request) == "OK", field
         finish(worker)
-        stop(admin, "s", field)
+        stop(admin, "own", field)
+        admin.stub.Delete(pb.DeleteRequest(job_id="own"), timeout=DEADLINE_S)
 
 
 PROGRAM_CALLS = {

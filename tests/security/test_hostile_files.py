@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import reduce
 from operator import getitem
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -21,21 +20,19 @@ from rich.console import Console
 from paramserver.cli.status_json import summary
 from paramserver.client.progress.live import render
 from paramserver.client.progress.view import View
-from paramserver.client.project import with_project
-from paramserver.client.results import fetch_into_run
-from paramserver.client.script import run_script, script_job
-from paramserver.models.files.archive import archive_chunks, unpack
+from paramserver.models.files.archive import archive_chunks
 from paramserver.training.client import RunClient
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, FileServiceStub, KeyServiceStub
+from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, FileServiceStub, KeyServiceStub, WorkerServiceStub
+from paramserver.wire.job.schema import Job
 from paramserver.wire.limits import MAX_COUNT
 from paramserver.wire.transport.grpc_channels import open_channel
-from paramserver.worker.project import close_project, open_project
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 from tests.support.projects import FILES, job_in, write
-from tests.support.security.archives import HOSTILE, returned
+from tests.support.security.archives import HOSTILE
 from tests.support.storage.continuation import beginning, job_of, trained
 from tests.support.storage.snapshot_chunks import as_chunk, taken_apart
+from tests.support.workloads import regression
 
 pytestmark = pytest.mark.ci
 
@@ -46,7 +43,7 @@ EXTREMES = [*NUMBERS, None, "x" * 10**4, "\ud800", [], [[]], {"1": 0}, {"-1": 1}
 @pytest.fixture(autouse=True)
 def project(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(cluster.folder / "cache"))
-    write(cluster.folder / "project", FILES | {"train.py": r"print('\x1b[31mred\r\x1b]52;c;eA==\x07\x9b2J')"})
+    write(cluster.folder / "project", FILES)
     monkeypatch.chdir(cluster.folder / "project")
 
 
@@ -100,16 +97,16 @@ def test_a_snapshot_with_any_extreme_value_is_refused_or_works(
 
 
 def test_a_job_with_a_hostile_archive_fails_and_the_worker_takes_the_next_one(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """tests/models/files/test_archive.py covers the other kinds of hostile archive."""
     control = cluster.server("127.0.0.1:0", "--state", "state")
     cluster.worker(control, "w", "--accept-code")
     key = KeyServiceStub(control.channel).AddKey(pb.AddKeyRequest(name="mallory", role="member")).key
     monkeypatch.setenv("PARAMSERVER_KEY", key)
-    script, job_file = script_job("train.py"), job_in(cluster.folder / "project")
+    job = job_in(cluster.folder / "project")
     with open_channel(control.address) as channel, RunClient(control.address) as client:
-        for number, (fault, job) in enumerate([("parent", job_file), ("absolute", script)]):
+        for number, fault in enumerate(["parent", "absolute"]):
             data, job_id = HOSTILE[fault](), f"../../{number}"
             FileServiceStub(channel).WriteProject(archive_chunks(job_id, data))
             job_json = job.with_archive(hashlib.sha256(data).hexdigest(), b"").to_json()
@@ -118,26 +115,13 @@ def test_a_job_with_a_hostile_archive_fails_and_the_worker_takes_the_next_one(
             assert "the archive of the job's files is refused" in client.status(job_id).reason, fault
     assert not (cluster.folder / "cache").exists()
     with RunClient(control.address) as client:
-        run_script(client, with_project(script), Path("runs/train"))
-    assert capfd.readouterr().out == "\x1b[31mred\r" + r"\x1b]52;c;eA==\x07\x9b2J" + "\n"
+        client.submit(Job.from_dict(regression.job(data__source="builtin:linear", train__steps=2)))
+        *_, last = client.watch()
+    assert last.state == "done"
 
 
-def test_returned_code_reaches_neither_the_project_nor_another_worker(cluster: Cluster) -> None:
-    control, job = cluster.server(), with_project(script_job("train.py"))
-    code = "train.py", "torch.py", "numpy/__init__.pyc", "x.dist-info/entry_points.txt"
-    planted = returned(dict.fromkeys([*code, "job.json", "best.pt"], b"planted"), unpack(job.archive).version)
-    with RunClient(control.address) as client:
-        client.submit(job, job_id="job")
-        request = pb.WriteResultsRequest(job_id="job", payload=planted, last=True)
-        FileServiceStub(control.channel).WriteResults(iter([request]))
-        fetched = fetch_into_run(client, "job", job.folder / "runs/train")
-        folder = open_project(control.address, "job", job, cluster.folder / "none")
-
-    def planted_in(root: Path) -> set[Path]:
-        return {file for file in root.rglob("*") if file.is_file() and file.read_bytes() == b"planted"}
-
-    assert fetched is not None
-    assert planted_in(job.folder) == {fetched.folder / name for name in (*code, "job.json", "best.pt")}
-    on_worker = planted_in(folder)
-    close_project(folder)
-    assert on_worker == {folder / "job.json", folder / "best.pt"}
+def test_the_output_of_a_job_cannot_control_the_terminal_of_its_reader(cluster: Cluster) -> None:
+    (control := cluster.server()).submit(regression.job(), "job")
+    output = pb.Output(number=1, stream=pb.Output.STREAM_STDOUT, data="\x1b]52;c;eA==\x07\x9b2J\n".encode())
+    WorkerServiceStub(control.channel).Report(pb.ReportRequest(worker="w", job_id="job", output=[output]))
+    assert cluster.run("cli", "logs", "--server", control.address) == (0, r"\x1b]52;c;eA==\x07\x9b2J" + "\n")

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-import threading
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -16,14 +14,12 @@ import grpc
 import numpy as np
 import pytest
 
-from paramserver.client.script import script_job
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.snapshots.transfer import chunks
 from paramserver.training.client import RunClient
 from paramserver.training.runs.snapshot_copy import SnapshotCopier
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import JobError, NotAllowed
 from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
@@ -33,7 +29,7 @@ from paramserver.wire.transport.features import PROTOCOL
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.support.processes.raw_worker import RawWorker
 from tests.support.processes.servers import changed_server, start_servers
-from tests.support.security.members import connect, files, has_result, members, upload
+from tests.support.security.members import connect, has_result, members, upload
 from tests.support.security.named_keys import add, using
 from tests.support.workloads.regression import data, job
 
@@ -128,39 +124,6 @@ def test_a_worker_key_is_limited_even_in_jobs_of_the_server_key(cluster: Cluster
         (stream,) = send_models([admin], small, 10**7)
     assert "the key lent is limited to 0.5 MB" in admin.finish_across_restarts().reason
     stream.close()
-    admin.submit(job(script__name="x"), "script")
-    with saving(cluster, admin, add(admin, "other", "worker"), iter([bytes(600_000)])):
-        assert "the key other is limited to 0.5 MB" in admin.finish_across_restarts().reason
-
-
-@contextmanager
-def saving(cluster: Cluster, server: Control, key: str, payloads: Iterator[bytes]) -> Iterator[None]:
-    """Become the main process of the job "script", and send a state."""
-    channel, main = connect(cluster, server, key).channel, pb.ProcessReport(name="p", is_main=True)
-    report = rpc.WorkerServiceStub(channel).Report  # type: ignore[no-untyped-call]
-    attempt = report(pb.ReportRequest()).attempt
-    report(pb.ReportRequest(worker="w", job_id="script", attempt=attempt, planned=1, processes=[main]))
-    with using(key), closing(RawWorker(server, "p", pb.Join())) as stream:
-        loop = pb.Loop(job_id="script", shards=1, codec="full", save_every_s=60)
-        stream.send(join=pb.Join(protocol=PROTOCOL, worker="p", loop=loop))
-        stream.until("job")
-        offer = pb.SaveStateRequest(caller=pb.Caller(job_id="script", process="p"))
-        requests = chain([offer], (pb.SaveStateRequest(payload=each) for each in payloads))
-        call = rpc.ScriptServiceStub(channel).SaveState(requests)  # type: ignore[no-untyped-call]
-        assert next(call).send
-        yield
-        call.cancel()
-
-
-def test_a_state_that_never_ends_does_not_keep_an_admin_from_stopping_the_script(cluster: Cluster) -> None:
-    change = "from paramserver.server.script_controller import state_saver; state_saver.ADMIN_STOP_TIMEOUT_S = 0.5"
-    admin, ended = changed_server(cluster, change, "--state", "state"), threading.Event()
-    endless = job(script__name="x", server__lease_s=10 * DEADLINE_S)
-    connect(cluster, admin, key := add(admin, "alice", "member")).submit(endless, "script")
-    with saving(cluster, admin, key, (b"x" for _ in iter(lambda: ended.wait(0.05), True))):
-        admin.stub.Stop(pb.StopRequest(job_id="script"), timeout=DEADLINE_S)
-        ended.set()
-    assert admin.status().state == "stopped"
 
 
 def test_a_member_who_takes_the_id_of_an_admins_job_gets_nothing_that_the_admin_sends(cluster: Cluster) -> None:
@@ -194,10 +157,8 @@ def test_after_a_restore_an_admins_client_does_not_take_a_members_job_for_its_ow
         admin.process.wait()
         alice = connect(cluster, cluster.server(admin.address, "--state", "backup"), key)
         alice.stub.Submit(pb.SubmitRequest(job_json=json.dumps(job(train__steps=2)), **taken), wait_for_ready=True)
-        upload(alice, taken["job_id"], 10)
         alice.finish()
-        streams = client.pull, lambda: client.read_project("lost"), lambda: next(client.watch())
-        for read in (client.output, client.result, client.evaluate, *streams):
+        for read in (client.output, client.result, client.evaluate, client.pull, lambda: next(client.watch())):
             with pytest.raises(NotAllowed, match="has lost your job lost, and the key alice has"):
                 read()
         with SnapshotCopier(client, Job.from_json(last.status.job_json), cluster.folder / "copy") as copier:
@@ -214,10 +175,9 @@ def test_an_admin_gets_a_members_result_only_by_name_and_is_told_whose_it_is(
     alice.stub.Submit(pb.SubmitRequest(job_id="a", job_json=json.dumps(job(train__steps=2)), user=user_and_host()))
     alice.finish()
     export = partial(cluster.run, "cli", "export", "--server", admin.address, "--out")
-    for out in ("folder", "theta.npz"):
-        assert "key alice. If you mean this job, name it" in export(out)[1]
-        assert not (cluster.folder / out).exists()
-        assert "belongs to the key alice" in export(out, "a")[1]
+    assert "key alice. If you mean this job, name it" in export("theta.npz")[1]
+    assert not (cluster.folder / "theta.npz").exists()
+    assert "belongs to the key alice" in export("theta.npz", "a")[1]
     assert (cluster.folder / "theta.npz").exists()
     with RunClient(admin.address) as client:
         with pytest.raises(NotAllowed):
@@ -252,15 +212,6 @@ def test_the_rows_of_gradients_count_as_state_while_they_arrive(cluster: Cluster
         worker.work()
         worker.send(np.arange(2).tobytes() + bytes(640_000), push_rows=pb.PushRows(term=term, count=2))
         assert "takes at least 0.6 MB, but the key alice" in alice.finish().reason
-
-
-def test_the_returned_files_of_a_job_that_is_not_kept_are_removed_at_once(cluster: Cluster) -> None:
-    alice, _ = members(cluster, cluster.server("127.0.0.1:0", *SMALL_QUOTA))
-    for job_id in "abcde":
-        alice.submit(job(), job_id)
-        files(alice).WriteResults(iter([pb.WriteResultsRequest(job_id=job_id, payload=bytes(10**6), last=True)]))
-        alice.stub.Stop(pb.StopRequest())
-    assert len([*cluster.folder.glob("state/files/*")]) == 2
 
 
 def test_a_snapshot_that_a_follower_rejects_does_not_block_the_queue(cluster: Cluster) -> None:
@@ -329,19 +280,18 @@ def test_an_operator_can_give_up_an_unreadable_job_and_keep_keys_queue_and_resul
     assert has_result(alice, "done")
 
 
-@pytest.mark.parametrize("key", ["task__use", "data__test", "train__aggregate", "script__module"])
+@pytest.mark.parametrize("key", ["task__use", "data__test", "train__aggregate"])
 def test_a_name_that_would_take_minutes_to_look_up_is_refused(key: str) -> None:
     with pytest.raises(JobError, match="the limit is 4,096"):
         Job.from_dict(job(**{key: f"json{'.a' * 100_000}:X"}))
 
 
-def test_a_worker_outlives_scripts_that_cannot_start(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_outlives_a_job_that_cannot_start(cluster: Cluster) -> None:
     data(cluster.folder)
-    monkeypatch.chdir(cluster.folder)
-    (cluster.folder / "train.py").touch()
     cluster.worker(admin := cluster.server(), "w", "--accept-code")
-    scripts = [json.loads(script_job("train.py", [argument]).to_json()) for argument in ("\0", "x" * 200_000)]
-    for script in (*scripts, job(task__use="a\0.py", script__name="a")):
-        admin.submit(script)
-        assert "worker w: the " in admin.finish_across_restarts().reason
+    for name in ("a\0.py:Model", f"{'x' * 4000}.py:Model"):
+        admin.submit(job(task__use=name))
+        assert admin.finish_across_restarts().reason.startswith("worker w: ")
     admin.train(job(train__steps=2))
+    # The log has the tracebacks of these errors, which the cluster would take for a fault.
+    next(cluster.folder.glob("*-worker.log")).unlink()

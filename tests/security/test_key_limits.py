@@ -12,20 +12,17 @@ import psutil
 import pytest
 
 from paramserver import Client
-from paramserver.client.script import job_of
 from paramserver.server.rpc.permissions import PERMISSIONS
-from paramserver.torch.loop.replica.replica import Replica
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire import limits
-from paramserver.wire.errors import ParamserverError
 from paramserver.wire.security import certificates, keys
 from paramserver.wire.transport.features import PROTOCOL
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.support.processes.gate import slow_model
 from tests.support.processes.raw_worker import RawWorker
 from tests.support.processes.servers import changed_server, start_servers
-from tests.support.security.members import State, connect, files, has_result, members, upload
+from tests.support.security.members import connect, files, has_result, members, upload
 from tests.support.security.named_keys import STATUS, add, call, revoke, status_with, using
 from tests.support.workloads.regression import data, job
 
@@ -180,31 +177,15 @@ def test_one_very_large_result_pushes_out_no_others(cluster: Cluster) -> None:
     assert has_result(alice, "old")
 
 
-def test_a_model_or_a_state_beyond_the_quota_fails_its_job_with_the_reason(cluster: Cluster) -> None:
+def test_a_model_beyond_the_quota_fails_its_job_with_the_reason(cluster: Cluster) -> None:
     data(cluster.folder)
     admin = cluster.server("127.0.0.1:0", "--state", "state", "--quota", "0.001")
-    worker, alice = cluster.worker(admin, "w"), connect(cluster, admin, key := add(admin, "alice", "member"))
+    cluster.worker(admin, "w")
+    alice = connect(cluster, admin, add(admin, "alice", "member"))
     alice.submit(large := job(task__use="mlp", task__options={"hidden": [400, 400]}, train__steps=2))
     assert "the key alice is limited to 0.5 MB, half of `serve --quota`" in alice.finish().reason
     assert sum(file.stat().st_size for file in (cluster.folder / "state").rglob("*")) < 10**6
     admin.train(large)
-    worker.terminate()
-
-    class Large(State):
-        def save(self) -> tuple[int, Iterator[bytes]]:
-            return 600_000, iter([bytes(600_000)])
-
-    with using(key):
-        own = Replica(
-            admin.address, pb.Loop(shards=1, codec="full", save_every_s=60), None, job_of("a", is_running=True)
-        )
-        try:
-            own.enter()
-            with pytest.raises(ParamserverError, match=r"the key alice is limited to 0\.5 MB"):
-                own.finish(Large())
-        finally:
-            own.leave()
-    assert admin.status().state == "failed"
 
 
 def test_oversized_statistics_fail_the_job_at_the_first_shard(cluster: Cluster) -> None:
@@ -217,16 +198,17 @@ def test_oversized_statistics_fail_the_job_at_the_first_shard(cluster: Cluster) 
     worker.close()
 
 
-def test_a_key_cannot_make_the_server_remember_any_number_of_processes(cluster: Cluster) -> None:
-    alice, bob = members(cluster, *start_servers(cluster, 1))
+def test_a_key_cannot_make_the_server_remember_any_number_of_workers(cluster: Cluster) -> None:
+    change = "from paramserver.wire import limits; limits.MAX_REMEMBERED_BYTES = 8 * limits.NAME_BYTES"
+    alice, bob = members(cluster, changed_server(cluster, change, "--state", "state"))
 
     def report(control: Control, worker: int) -> None:
-        request = pb.ReportRequest(worker=str(worker), processes=[{"name": str(each)} for each in range(1000)])
+        request = pb.ReportRequest(worker=str(worker))
         rpc.WorkerServiceStub(control.channel).Report(request)  # type: ignore[no-untyped-call]
 
     for worker in [*range(8)] * 2:
         report(alice, worker)
-    with pytest.raises(grpc.RpcError, match="the key alice has named 8,192 workers and processes"):
+    with pytest.raises(grpc.RpcError, match="the key alice has named 8 workers"):
         report(alice, 8)
     report(bob, 8)
 
@@ -260,9 +242,13 @@ def test_a_members_worker_gets_nothing_of_another_members_job_on_any_server(clus
         spy.close()
         impostor.close()
     with pytest.raises(grpc.RpcError, match="belongs to the key alice"):
-        next(files(bob).ReadFiles(pb.ReadFilesRequest(job_id="a")))
+        next(files(bob).ReadProject(pb.ReadProjectRequest(job_id="a")))
     with pytest.raises(grpc.RpcError, match="belongs to the key alice"):
-        files(bob).WriteResults(iter([pb.WriteResultsRequest(job_id="a", last=True)]))
+        upload(bob, "a", 10)
+    for owner, data_sent, named in ((bob, b"forged", ""), (alice, b"own", "a")):
+        report = pb.ReportRequest(worker="other", job_id="a", output=[pb.Output(number=1, data=data_sent)])
+        assert rpc.WorkerServiceStub(owner.channel).Report(report).job_id == named  # type: ignore[no-untyped-call]
+    assert [each.data for each in alice.stub.ReadOutput(pb.ReadOutputRequest(job_id="a")).output] == [b"own"]
     cluster.gate.open()
     assert alice.finish().state == "done"
     bits = alice.bits()

@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.client.script import job_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import pull_push_pb2 as api
 from paramserver.v1.paramserver_pb2_grpc import ProgramServiceStub
@@ -139,9 +138,9 @@ def test_a_worker_key_can_neither_read_nor_stop_a_job_with_a_model(cluster: Clus
     check_all_denied(worker, "model", "does not use pull and push")
 
 
-def test_a_worker_key_cannot_stop_a_script_that_is_called_program(cluster: Cluster, admin: Control) -> None:
-    admin.submit(json.loads(job_of("program").to_json()), "script")
-    check_all_denied(connect(cluster, admin, add(admin, "lent", "worker")), "script", "does not use pull and push")
+def test_a_worker_key_cannot_stop_a_job_whose_model_is_called_program(cluster: Cluster, admin: Control) -> None:
+    admin.submit(job(task__use="program"), "model")
+    check_all_denied(connect(cluster, admin, add(admin, "lent", "worker")), "model", "does not use pull and push")
 
 
 def wait_at_barrier(admin: Control, worker: Control, count: int) -> list[Any]:
@@ -219,15 +218,15 @@ def test_a_worker_key_is_told_no_job_name_and_no_command_that_it_may_not_run(clu
         for_admin, for_worker = (stub.PollProgram(pb.PollProgramRequest(job_id=waiting)).reason for stub in stubs)
         assert for_admin.endswith("paramserver stop secret-running")
         assert "did you mean 'secret-ended'" in ask(admin, "Pull", api.PullRequest(name="secret-e"))
-        read_files = "/paramserver.v1.FileService/ReadFiles"
+        read_files = "/paramserver.v1.FileService/ReadProject"
         answers = [
             (for_worker, "another job, because"),
             (ask(worker, "Pull", api.PullRequest(name="secre-ended")), "has no job"),
             (ask(worker, "Pull", api.PullRequest(name=waiting)), "waiting for its turn"),
             (ask(worker, "Read", pb.PullRequest(job_id=waiting)), "waiting for its turn"),
             (ask(worker, "OpenProgram", pb.OpenProgramRequest(name=ended)), "has already ended"),
-            (ask(worker, read_files, pb.ReadFilesRequest(job_id=ended)), "belongs to the key"),
-            (ask(worker, read_files, pb.ReadFilesRequest(job_id="other")), "does not know"),
+            (ask(worker, read_files, pb.ReadProjectRequest(job_id=ended)), "belongs to the key"),
+            (ask(worker, read_files, pb.ReadProjectRequest(job_id="other")), "does not know"),
         ]
     for answer, expected in answers:
         assert expected in answer

@@ -5,11 +5,8 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
@@ -17,25 +14,16 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
 from paramserver import Client, LocalCluster
-from paramserver.client.script import job_of
 from paramserver.server.rpc.permissions import PERMISSIONS, check_role
-from paramserver.torch.loop.replica.replica import Replica
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.v1.paramserver_pb2_grpc import (
-    ScriptServiceStub,
-    TrainingServiceStub,
-    WorkerServiceStub,
-)
 from paramserver.wire.errors import NotAllowed, RequestError
 from paramserver.wire.security import certificates, keys
 from paramserver.wire.security.certificates import FOREVER, TLS_NAME, Certificate
 from paramserver.wire.security.named_keys import ROLES, new_named_key, read_named_key
-from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.grpc_channels import open_channel
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.support.processes.servers import start_servers
 from tests.support.protocol import DESCRIPTORS
-from tests.support.security.members import State
 from tests.support.security.named_keys import STATUS, add, call, revoke, status_with, using
 from tests.support.workloads.marked_model import MARKED
 from tests.support.workloads.regression import data, job
@@ -69,6 +57,30 @@ class Gated(LinearRegression):
         return super().loss_and_grad(params, batch)
 """
 
+PRINTING_MODEL = """
+from helper import ANSWER
+from paramserver.tabular.models.linear import LinearRegression
+
+class Model(LinearRegression):
+    def loss_and_grad(self, params, batch):
+        print("got", ANSWER)
+        return super().loss_and_grad(params, batch)
+"""
+
+PRINTING_JOB = """
+task = { use = "model.py:Model" }
+data = { source = "builtin:linear" }
+train = { steps = 2 }
+"""
+
+PROGRAM = """
+import paramserver as ps
+
+with ps.connect(init={"w": [1.0]}, steps=1, learning_rate=1.0) as server:
+    for _ in server.steps():
+        server.push({"w": [1.0]})
+"""
+
 
 def documented() -> dict[str, dict[str, bool]]:
     """Return the table of docs/security.md: for each method, whether each kind of key may call it."""
@@ -91,7 +103,7 @@ def test_every_rpc_allows_exactly_the_roles_in_the_documented_table(cluster: Clu
     servers = start_servers(cluster, 2)
     all_keys = {role: add(servers[0], f"a-{role}", role) for role in ROLES}
     until(lambda: status_with(all_keys["admin"], servers[1].address)[0] is grpc.StatusCode.OK, "the follower's list")
-    for server, missing in zip(servers, ("PartitionService", "(Script|Worker|File|Parameter)Service"), strict=True):
+    for server, missing in zip(servers, ("PartitionService", "(Worker|File|Parameter)Service"), strict=True):
         for role, key in (all_keys | {"server's key": keys.encoded_key()}).items():
             with using(key), open_channel(server.address) as channel:
                 for method in (each for each in METHODS if not re.search(missing, each)):
@@ -181,57 +193,21 @@ def test_revoking_a_key_aborts_its_running_pull(cluster: Cluster) -> None:
             list(pull)
 
 
-def test_another_member_can_neither_join_nor_end_a_script_nor_get_its_state(cluster: Cluster) -> None:
-    (control,) = start_servers(cluster, 1)
-    alice, bob = add(control, "alice", "member"), add(control, "bob", "member")
-    loop = pb.Loop(shards=1, codec="full", save_every_s=60)
-
-    @contextmanager
-    def replica(key: str) -> Iterator[Replica]:
-        with using(key):
-            own = Replica(control.address, loop, None, job_of("train.py", is_running=True))
-            try:
-                yield own
-            finally:
-                own.leave()
-
-    with replica(alice) as own:
-        assert own.enter().state is None
-        own.checkpoint(State(), is_urgent=True)
-        with using(bob), open_channel(control.address) as channel:
-            states: Any = ScriptServiceStub(channel)  # type: ignore[no-untyped-call]
-            with pytest.raises(grpc.RpcError, match="takes no part"):
-                next(states.LoadState(pb.LoadStateRequest(caller=own._caller)))
-            with pytest.raises(grpc.RpcError, match="takes no part"):
-                next(states.SaveState(iter([pb.SaveStateRequest(caller=own._caller, is_last=True)])))
-            with pytest.raises(grpc.RpcError, match="belongs to the key alice"):
-                states.RunBlock(pb.RunBlockRequest(caller=own._caller, is_done=True))
-            join = pb.TrainRequest(join=pb.Join(protocol=PROTOCOL, worker="other", loop=loop))
-            with pytest.raises(grpc.RpcError, match="belongs to the key alice"):
-                next(TrainingServiceStub(channel).Train(iter([join])))  # type: ignore[no-untyped-call]
-            reports: Any = WorkerServiceStub(channel)  # type: ignore[no-untyped-call]
-            assert not reports.Report(pb.ReportRequest(worker="other")).job_id
-        own.finish(State())
-    for key, state in ((bob, []), (alice, [b"state of alice"])):
-        with replica(key) as own:
-            assert [*filter(None, own.enter().state or ())] == state
-            own.finish(State())
-
-
 @pytest.mark.long
-def test_a_members_script_runs_on_the_teams_worker_and_only_the_owner_gets_its_output(cluster: Cluster) -> None:
+def test_a_members_project_runs_on_the_teams_worker_and_only_the_owner_gets_its_output(cluster: Cluster) -> None:
     (control,) = start_servers(cluster, 1)
     alice, bob, machine = add(control, "alice", "member"), add(control, "bob", "member"), add(control, "pc", "worker")
     (project := cluster.folder / "project").mkdir()
     (project / "helper.py").write_text("ANSWER = 42")
-    (project / "train.py").write_text("from helper import ANSWER\nprint('got', ANSWER)\nopen('answer', 'w').write('x')")
+    (project / "model.py").write_text(PRINTING_MODEL)
+    (project / "job.toml").write_text(PRINTING_JOB)
     (cluster.folder / "empty").mkdir()
     with using(machine):
         cluster.start("worker", "--server", control.address, "--base", "empty", "--accept-code")
     with using(alice):
-        status, output = cluster.run("cli", "launch", "--server", control.address, "--name", "a", "project/train.py")
-    assert (status, "got 42" in output) == (0, True), output
-    assert [file.read_text() for file in cluster.folder.glob("runs/*/files/answer")] == ["x"]
+        status, output = cluster.run("cli", "launch", "--server", control.address, "--name", "a", "project/job.toml")
+        assert status == 0, output
+        until(lambda: "got 42" in cluster.run("cli", "logs", "--server", control.address, "a")[1], "the output")
     with using(bob):
         status, output = cluster.run("cli", "logs", "--server", control.address, "a")
     assert (status, "got 42" in output, "belongs to the key alice" in output) == (2, False, True), output
@@ -364,5 +340,5 @@ def test_a_user_with_only_a_named_key_can_run_local_servers(cluster: Cluster) ->
     with using(add(control, "alice", "worker")):
         with LocalCluster(workers=1) as local, Client(local.address, DEADLINE_S) as client:
             assert client.status().state == "idle"
-        (cluster.folder / "empty.py").touch()
-        assert cluster.run("cli", "launch", "--processes", "1", "empty.py")[0] == 0, cluster.logs()
+        (cluster.folder / "program.py").write_text(PROGRAM)
+        assert cluster.run("cli", "launch", "--processes", "1", "program.py")[0] == 0, cluster.logs()

@@ -86,7 +86,7 @@ def test_a_power_cut_at_any_write_of_a_change_of_job_loses_nothing(change: str, 
     has_theta = change != "resume before the first θ"
     cuts = []
 
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         first, second = world.users
         host = world.hosts[victim]
         await stop_after(world, first, 2 if has_theta else 0)
@@ -99,7 +99,7 @@ def test_a_power_cut_at_any_write_of_a_change_of_job_loses_nothing(change: str, 
         assert await user.watch() == "done"
 
     for runs in itertools.count(1):
-        new_world(2, workers=int(has_theta)).run(script)
+        new_world(2, workers=int(has_theta)).run(story)
         if len(cuts) < runs:
             break
     assert len(cuts) > 5
@@ -110,7 +110,7 @@ def test_a_power_cut_at_any_write_of_a_change_of_job_loses_nothing(change: str, 
 def test_a_disk_that_fails_for_good_at_any_write_of_a_change_of_job_loses_nothing(change: str, victim: int) -> None:
     failures = []
 
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         first, second = world.users
         host = world.hosts[victim]
         operations = itertools.count(-len(failures))
@@ -139,7 +139,7 @@ def test_a_disk_that_fails_for_good_at_any_write_of_a_change_of_job_loses_nothin
         assert await user.watch() == "done"
 
     for runs in itertools.count(1):
-        new_world(2).run(script)
+        new_world(2).run(story)
         if len(failures) < runs:
             break
     assert len(failures) > 5
@@ -160,7 +160,7 @@ def fail_after_renames(host: Host, renames: int) -> None:
 
 
 def test_no_job_takes_the_place_of_a_refused_one_that_the_coordinator_may_restart_with() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         (user, other), first = world.users, world.hosts[0]
         await stop_after(world, user, 2)
         await other.live()
@@ -174,11 +174,11 @@ def test_no_job_takes_the_place_of_a_refused_one_that_the_coordinator_may_restar
         first.disk_fault = None
         assert await user.watch() == "done"
 
-    new_world(2).run(script)
+    new_world(2).run(story)
 
 
 def test_an_earlier_job_keeps_its_length_if_only_the_list_of_jobs_was_written_for_its_extension() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         (user, other), host = world.users, world.hosts[0]
         await user.live()
         await other.live()
@@ -194,11 +194,11 @@ def test_an_earlier_job_keeps_its_length_if_only_the_list_of_jobs_was_written_fo
         await until(lambda: world.coordinator)
         assert world.coordinator.job_list.get(user.job_id).job_json == before.job_json
 
-    new_world(1).run(script)
+    new_world(1).run(story)
 
 
 def test_a_follower_does_not_call_a_version_saved_that_the_coordinator_never_wrote() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         (user, _), (first, follower) = world.users, world.hosts
         await user.submit()
         await until(lambda: world.faults.progress["update"] == 2)
@@ -209,12 +209,12 @@ def test_a_follower_does_not_call_a_version_saved_that_the_coordinator_never_wro
         assert "has reached version 2, but the updates after version 0 are not saved" in await follower.jobs.close()
         first.start()
 
-    new_world(2).run(script)
+    new_world(2).run(story)
 
 
 @pytest.mark.parametrize("servers", [1, 2])
 def test_a_result_that_was_recovered_from_the_log_outlasts_the_next_job(servers: int) -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         (user, other), first = world.users, world.hosts[0]
         await user.submit()
         await until(lambda: world.faults.progress["update"] == STEPS - 1)
@@ -228,12 +228,12 @@ def test_a_result_that_was_recovered_from_the_log_outlasts_the_next_job(servers:
 
     # A program ends with its last update. Other jobs score their result first, which leads to another snapshot.
     jobs = [as_program(job, True, Random(0), PLAIN) for job in new_world(servers, "log").scenario.jobs]
-    new_world(servers, lives=tuple(Life(job, None, math.inf, False, True) for job in jobs)).run(script)
+    new_world(servers, lives=tuple(Life(job, None, math.inf, False, True) for job in jobs)).run(story)
 
 
 @pytest.mark.parametrize("servers", [1, 2])
 def test_the_logged_updates_of_a_failed_job_outlast_the_next_job(servers: int) -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user, other = world.users
         await fail_after(world, user, 2)
         # The first attempt to read the log fails.
@@ -244,11 +244,11 @@ def test_the_logged_updates_of_a_failed_job_outlast_the_next_job(servers: int) -
         assert await user.resume(None)
         assert await user.watch() == "done"
 
-    new_world(servers, "log").run(script)
+    new_world(servers, "log").run(story)
 
 
 def test_a_job_that_failed_while_its_log_could_not_be_written_is_resumed() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user, host = world.users[0], world.hosts[0]
         host.disk_fault = lambda _operation: errno.ENOSPC * (world.faults.progress["update"] == 2)
         await fail_after(world, user, 2)
@@ -256,11 +256,11 @@ def test_a_job_that_failed_while_its_log_could_not_be_written_is_resumed() -> No
         assert await user.resume(None)
         assert await user.watch() == "done"
 
-    new_world(1, "log").run(script)
+    new_world(1, "log").run(story)
 
 
 def test_a_failed_job_that_is_resumed_and_then_stopped_in_the_queue_counts_as_stopped() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user, other = world.users
         await fail_after(world, user, 2)
         world.workers.alive[0].process.stop()
@@ -270,11 +270,11 @@ def test_a_failed_job_that_is_resumed_and_then_stopped_in_the_queue_counts_as_st
         await user.stop()
         assert await user.watch() == "stopped"
 
-    new_world(1, "log", compute_s=1.0).run(script)
+    new_world(1, "log", compute_s=1.0).run(story)
 
 
 def test_a_change_is_not_confirmed_if_the_job_fails_before_it_is_saved() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user = world.users[0]
         await user.submit()
         await until(lambda: world.faults.progress["update"])
@@ -283,11 +283,11 @@ def test_a_change_is_not_confirmed_if_the_job_fails_before_it_is_saved() -> None
         with pytest.raises(grpc.RpcError, match="the job has failed before this was saved"):
             await user.call("Set", pb.SetRequest(changes_json='{"staleness": 9}'))
 
-    new_world(1, disk_s=0.2).run(script)
+    new_world(1, disk_s=0.2).run(story)
 
 
 def test_a_snapshot_that_only_a_follower_has_does_not_close_a_gap_in_its_log() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user, (first, follower), progress = world.users[0], world.hosts, world.faults.progress
         await user.submit()
         await until(lambda: user.oracle.promised_version == 1)
@@ -307,11 +307,11 @@ def test_a_snapshot_that_only_a_follower_has_does_not_close_a_gap_in_its_log() -
         assert await user.watch() == "done"
         await until(lambda: user.oracle.promised_version == STEPS)
 
-    new_world(2, "log").run(script)
+    new_world(2, "log").run(story)
 
 
 def test_a_saved_result_can_be_read_before_a_follower_reports_that_its_log_has_recovered() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user, follower, progress = world.users[0], world.hosts[1], world.faults.progress
         await user.submit()
         await until(lambda: progress["update"] == STEPS)
@@ -326,11 +326,11 @@ def test_a_saved_result_can_be_read_before_a_follower_reports_that_its_log_has_r
         assert (await user.call("Pull", pb.PullRequest(job_id=user.job_id)))[0].version == STEPS
 
     job = as_program(new_world(2, "log").scenario.jobs[0], True, Random(0), PLAIN)
-    new_world(2, latency_s=0.01, lives=(Life(job, None, math.inf, False, True),)).run(script)
+    new_world(2, latency_s=0.01, lives=(Life(job, None, math.inf, False, True),)).run(story)
 
 
 def test_the_best_theta_survives_if_only_a_follower_has_saved_a_better_one() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user, (first, follower) = world.users[0], world.hosts
 
         def best_version() -> int:
@@ -356,11 +356,11 @@ def test_the_best_theta_survives_if_only_a_follower_has_saved_a_better_one() -> 
         assert follower.jobs.runner.store.best.version == saved_best
 
     job = draw_job(Random(0), replace(PLAIN, steps=(12,), validates=1.0), 0, 1, "log", 2)
-    new_world(2, lives=(Life(job, None, math.inf, False, True),)).run(script)
+    new_world(2, lives=(Life(job, None, math.inf, False, True),)).run(story)
 
 
 def test_a_wait_for_the_log_ends_although_failing_snapshots_keep_adding_segments() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         await world.users[0].submit()
         await until(lambda: world.faults.progress["update"])
         world.workers.alive[0].process.stop()
@@ -375,11 +375,11 @@ def test_a_wait_for_the_log_ends_although_failing_snapshots_keep_adding_segments
 
         await until(server.start(wait()).done)
 
-    new_world(1, "log").run(script)
+    new_world(1, "log").run(story)
 
 
 def test_a_job_without_parameters_is_resumed_with_its_settings_while_the_next_job_starts() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user, other = world.users
         await user.submit()
         await user.set_policy()
@@ -391,11 +391,11 @@ def test_a_job_without_parameters_is_resumed_with_its_settings_while_the_next_jo
         assert await user.resume(None)
         assert await user.watch() == "done"
 
-    new_world(1, workers=0).run(script)
+    new_world(1, workers=0).run(story)
 
 
 def test_a_program_that_was_stopped_in_the_queue_does_not_continue_with_other_settings() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         other, user = world.users
         await other.submit()
         await user.submit()
@@ -405,22 +405,22 @@ def test_a_program_that_was_stopped_in_the_queue_does_not_continue_with_other_se
             await user.call("Resume", pb.ResumeRequest(job=pb.SubmitRequest(job_id=user.job_id, job_json=text)))
 
     jobs = [as_program(job, True, Random(0), PLAIN) for job in new_world(1).scenario.jobs]
-    new_world(1, lives=tuple(Life(job, None, math.inf, False, True) for job in jobs)).run(script)
+    new_world(1, lives=tuple(Life(job, None, math.inf, False, True) for job in jobs)).run(story)
 
 
 def test_a_repeated_submission_does_not_restart_a_job_that_was_stopped_without_parameters() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user, other = world.users
         await stop_after(world, user, 0)
         await other.live()
         await user.submit()
         assert await user.watch() == "stopped"
 
-    new_world(1, workers=0).run(script)
+    new_world(1, workers=0).run(story)
 
 
 def test_a_job_without_snapshots_fails_if_a_follower_dies_while_the_result_is_checked() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user = world.users[0]
         await user.submit()
         controller = world.coordinator.controller
@@ -429,11 +429,11 @@ def test_a_job_without_snapshots_fails_if_a_follower_dies_while_the_result_is_ch
         restart(world.hosts[1])
         assert await user.watch() == "failed"
 
-    new_world(2, "none", latency_s=0.1).run(script)
+    new_world(2, "none", latency_s=0.1).run(story)
 
 
 def test_a_job_that_has_no_state_to_resume_from_stays_done() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user, other = world.users
         await user.live()
         await other.live()
@@ -443,11 +443,11 @@ def test_a_job_that_has_no_state_to_resume_from_stays_done() -> None:
         (listed,) = await user.call("ListJobs", pb.ListJobsRequest())
         assert [job.state for job in listed.jobs] == [pb.JOB_STATE_DONE] * 2
 
-    new_world(1, "none").run(script)
+    new_world(1, "none").run(story)
 
 
 def test_a_client_is_told_to_read_again_if_a_follower_has_lost_its_copy_of_theta() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user = world.users[0]
         await user.live()
         (commands,) = (each for each in world.network.connections if each.processes[0] is world.hosts[0].process)
@@ -457,11 +457,11 @@ def test_a_client_is_told_to_read_again_if_a_follower_has_lost_its_copy_of_theta
         await until(lambda: world.leads == 2)
         assert await user.export()
 
-    new_world(2).run(script)
+    new_world(2).run(story)
 
 
 def test_a_run_that_ends_during_a_pull_keeps_its_verdict() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         await world.users[0].live()
         world.hosts[1].process.stop()
         world.client.start(world.users[0].export())
@@ -469,7 +469,7 @@ def test_a_run_that_ends_during_a_pull_keeps_its_verdict() -> None:
         world.broken.append("the verdict")
 
     with pytest.raises(AssertionError, match=r"^the verdict$"):
-        new_world(2).run(script)
+        new_world(2).run(story)
     # An unfinished generator would raise a warning here, which is an error in the tests.
     gc.collect()
 
@@ -494,7 +494,7 @@ def test_work_that_arrives_again_late_does_not_bring_old_parameters_back(
         on_work(server, work, payload)
         stored_versions.append(work.version)
 
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         await world.users[0].submit()
         assert await world.users[0].watch() == "done"
 
@@ -504,7 +504,7 @@ def test_work_that_arrives_again_late_does_not_bring_old_parameters_back(
     life = Life(
         as_program(job, True, Random(0), PLAIN) if is_program else job, None, math.inf, resumes=False, may_repeat=True
     )
-    new_world(1, lives=(life,)).run(script)
+    new_world(1, lives=(life,)).run(story)
     assert len(sent) > 3
     assert stored_versions == sorted(stored_versions)
 
@@ -529,7 +529,7 @@ def test_work_from_before_the_first_theta_that_arrives_again_late_is_skipped(mon
 def test_servers_that_connect_again_while_any_thread_stalls_in_a_change_of_job_lose_nothing(victim: int) -> None:
     stalls = []
 
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         (first, second), host = world.users, world.hosts[victim]
 
         def reset() -> None:
@@ -552,14 +552,14 @@ def test_servers_that_connect_again_while_any_thread_stalls_in_a_change_of_job_l
         assert [await first.watch(), await second.watch()] == ["done"] * 2
 
     for runs in itertools.count(1):
-        new_world(2, "log").run(script)
+        new_world(2, "log").run(story)
         if len(stalls) < runs:
             break
     assert len(stalls) > 2
 
 
 def test_a_job_still_takes_snapshots_after_the_next_one_was_refused() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         (user, other), host = world.users, world.hosts[0]
         await stop_after(world, user, 2)
         host.disk_fault = lambda _operation: errno.ENOSPC
@@ -568,11 +568,11 @@ def test_a_job_still_takes_snapshots_after_the_next_one_was_refused() -> None:
         host.disk_fault = None
         await user.call("Snapshot", pb.SnapshotRequest(job_id=user.job_id))
 
-    new_world(1).run(script)
+    new_world(1).run(story)
 
 
 def test_a_follower_that_started_without_its_snapshots_finds_them_when_they_are_put_back() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user, follower = world.users[0], world.hosts[1]
         await user.submit()
         await until(lambda: world.faults.progress["update"] == 2)
@@ -586,12 +586,12 @@ def test_a_follower_that_started_without_its_snapshots_finds_them_when_they_are_
         await until(lambda: "no readable state" in world.coordinator.wait_reason)
         assert await user.watch() == "done"
 
-    new_world(2).run(script)
+    new_world(2).run(story)
 
 
 @pytest.mark.parametrize("servers", [1, 2])
 def test_a_snapshot_that_was_never_recorded_is_ignored_if_it_comes_back_late(servers: int) -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user, host = world.users[0], world.hosts[0]
         await user.submit()
         await until(lambda: world.faults.progress["update"] == 1)
@@ -615,21 +615,21 @@ def test_a_snapshot_that_was_never_recorded_is_ignored_if_it_comes_back_late(ser
         files = host.files().items()
         return [(place, inode) for place, inode in files if place not in before and place[1].endswith(".safetensors")]
 
-    new_world(servers, disk_s=0.005, compute_s=1.0).run(script)
+    new_world(servers, disk_s=0.005, compute_s=1.0).run(story)
 
 
 @pytest.mark.parametrize("computations", range(4))
 def test_the_log_has_begun_before_the_first_snapshot_with_theta_is_saved(computations: int) -> None:
     """Only the name of that segment keeps a restart from replaying what an earlier process has logged."""
 
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user, host = world.users[0], world.hosts[0]
         await user.submit()
         host.stall = computations, lambda: 2.0
         await until(host.snapshots)
         assert any(name.endswith(".log") for _, name in host.files())
 
-    new_world(1, "log").run(script)
+    new_world(1, "log").run(story)
 
 
 def test_rows_that_a_follower_sends_after_the_end_of_the_job_are_not_taken_for_a_wrong_theta(
@@ -645,7 +645,7 @@ def test_rows_that_a_follower_sends_after_the_end_of_the_job_are_not_taken_for_a
         else:
             send(context, item)
 
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         user = world.users[0]
         await user.submit()
         await until(lambda: len(held) == 2)
@@ -657,11 +657,11 @@ def test_rows_that_a_follower_sends_after_the_end_of_the_job_are_not_taken_for_a
 
     monkeypatch.setattr(Context, "send", hold_rows)
     job = draw_job(Random(0), replace(PLAIN, has_rows=1.0), 0, 1, "snapshot", 2)
-    new_world(2, lives=(Life(job, None, math.inf, False, True),)).run(script)
+    new_world(2, lives=(Life(job, None, math.inf, False, True),)).run(story)
 
 
 def test_a_follower_deletes_no_snapshot_if_it_cannot_sync_its_commit() -> None:
-    async def script(world: World) -> None:
+    async def story(world: World) -> None:
         (user, other), follower = world.users, world.hosts[1]
         await stop_after(world, user, 2)
         before, failures = follower.snapshots(), []
@@ -681,4 +681,4 @@ def test_a_follower_deletes_no_snapshot_if_it_cannot_sync_its_commit() -> None:
         follower.disk_fault = None
         assert await other.watch() == "done"
 
-    new_world(2).run(script)
+    new_world(2).run(story)

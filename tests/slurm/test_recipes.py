@@ -87,8 +87,8 @@ def undisturbed_bits(kind: str, task: int = 0) -> str:
         project = Project(Path(folder))
         command = [sys.executable, "-m", "paramserver.cli", "launch", "--run", "run", "--processes", "2"]
         environment = subprocess_env() | {"SLURM_ARRAY_TASK_ID": str(task)}
-        subprocess.run([*command, *ARGUMENTS[kind].split()], cwd=folder, env=environment, check=True)
-        return project.bits(kind, "run", task)
+        subprocess.run([*command, ARGUMENTS[kind]], cwd=folder, env=environment, check=True)
+        return project.bits("run")
 
 
 @pytest.mark.parametrize("kind", ARGUMENTS)
@@ -98,9 +98,9 @@ def test_overlapping_tasks_of_an_array_get_their_own_results(slurm: Slurm, kind:
     until(lambda: all(10 < project.steps(task) < STEPS for task in (1, 2)), "both tasks to train", DEADLINE_S)
     project.slow.unlink()
     slurm.wait(job, "COMPLETED", "COMPLETED")
-    name = Path(ARGUMENTS[kind].split()[-1]).stem
+    name = Path(ARGUMENTS[kind]).stem
     for task in (1, 2):
-        assert project.bits(kind, f"runs/{name}-task-{task}", task) == undisturbed_bits(kind, task)
+        assert project.bits(f"runs/{name}-task-{task}") == undisturbed_bits(kind, task)
     assert undisturbed_bits(kind, 1) != undisturbed_bits(kind, 2)
 
 
@@ -113,7 +113,7 @@ def test_a_task_that_was_given_the_directory_of_another_fails_and_computes_nothi
     slurm.wait(first, "COMPLETED")
     assert "another process is training the run" in slurm.output()
     assert project.steps(2) == 0
-    assert project.bits("job file", "runs/first") == undisturbed_bits("job file", 1)
+    assert project.bits("runs/first") == undisturbed_bits("job file", 1)
 
 
 @pytest.mark.parametrize("kind", ARGUMENTS)
@@ -128,12 +128,12 @@ def test_a_requeued_job_loses_no_step_although_its_disk_is_slow(slurm: Slurm, ki
     time.sleep(2 * STOP_GRACE_S)
     project.hold.unlink()
     until(lambda: slurm.run("squeue", "--noheader", "--format=%T", "--job", job) == "PENDING", "the requeue")
-    # A script keeps training while its state is written, so count the steps of the second start separately.
+    # Training may continue while the state is written, so count the steps of the second start separately.
     first_steps = project.steps()
     assert first_steps < STEPS
     project.slow.unlink()
     slurm.wait(job, "COMPLETED")
-    assert project.bits(kind, "runs/first") == undisturbed_bits(kind)
+    assert project.bits("runs/first") == undisturbed_bits(kind)
     assert project.steps() - first_steps <= STEPS - reached + MAX_REPEATED_STEPS
 
 
@@ -145,5 +145,5 @@ def test_a_job_that_is_submitted_again_after_its_time_limit_loses_no_step(slurm:
     assert "the same command" in slurm.output()
     project.slow.unlink()
     slurm.wait(slurm.submit(SINGLE_RECIPE, kind), "COMPLETED")
-    assert project.bits(kind, "runs/first") == undisturbed_bits(kind)
+    assert project.bits("runs/first") == undisturbed_bits(kind)
     assert project.steps() <= STEPS + MAX_REPEATED_STEPS

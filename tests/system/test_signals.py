@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import signal
-import subprocess
-import sys
 import threading
 
 import pytest
@@ -43,19 +41,3 @@ def test_only_ctrl_c_interrupts_the_cleanup_right_after_a_signal() -> None:
             except KeyboardInterrupt as error:
                 caught.append(type(error))
     assert caught == [Terminated, KeyboardInterrupt]
-
-
-@pytest.mark.ci
-def test_a_script_holds_back_a_repeated_sigterm_but_not_for_ever() -> None:
-    code = """
-import signal, time
-from paramserver.system import signals
-signals._MAX_SIGNAL_DELAY_S = 2
-signals.Interruption(lambda: True)
-signal.raise_signal(signal.SIGTERM)
-signal.raise_signal(signal.SIGTERM)
-print("saving", flush=True)
-time.sleep(60)
-"""
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
-    assert (done.returncode, done.stdout) == (-signal.SIGTERM, "saving\n")

@@ -56,7 +56,8 @@ def test_theta_and_its_companion_files_predict_raw_rows_after_a_standardised_run
     reported = held_out_scores(job, theta, encoding_of(job, status), Access.unrestricted(tmp_path))
 
     with RunDirectory(tmp_path / "run") as directory:
-        directory.write_data(TrainingData.of(status))
+        data = TrainingData.of(status)
+        directory.write_data(data.summary(), data.scaling)
         directory.finish(theta, {})
     assert json.loads((tmp_path / "run/data.json").read_text())["columns"] == ["age", "income"]
     scaling, learnt = load_file(tmp_path / "run/scaling.safetensors"), np.load(tmp_path / "run/theta.npz")

@@ -16,7 +16,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ModelError
 from paramserver.wire.job.schema import Job
 from paramserver.worker.compute import GradientComputation
-from tests.worker.script import followed, work
+from tests.worker.scripted_server import followed, work
 
 MODEL = """
 class Model:

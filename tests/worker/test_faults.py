@@ -16,7 +16,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.session import WorkerSession
-from tests.worker.script import Script
+from tests.worker.scripted_server import ScriptedStream
 
 JOB = Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear", "standardize": True}})
 STATISTICS = pb.Assignment(kind=pb.Assignment.KIND_STATISTICS)
@@ -24,7 +24,7 @@ STATISTICS = pb.Assignment(kind=pb.Assignment.KIND_STATISTICS)
 
 def failures(*messages: pb.TrainResponse, job_json: str = JOB.to_json(), base: Path = Path()) -> list[str]:
     """Return the failures that a worker reports after it received these messages about a job, and then work."""
-    stream: Any = Script(
+    stream: Any = ScriptedStream(
         [
             pb.TrainResponse(welcome=pb.Welcome(protocol=PROTOCOL, chunk_bytes=1 << 20)),
             pb.TrainResponse(job=pb.JobStarted(job_id="j", job_json=job_json, heartbeat_s=100.0)),

@@ -18,7 +18,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.progress import reading
 from paramserver.worker.data.job_data import JobData
 from tests.support.server.in_process import Training
-from tests.worker.script import followed, work
+from tests.worker.scripted_server import followed, work
 
 JOB = Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear", "shards": 2}})
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
-from tests.worker.script import followed, work
+from tests.worker.scripted_server import followed, work
 
 JOB = Job.from_dict(
     {

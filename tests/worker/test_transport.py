@@ -24,7 +24,7 @@ pytestmark = pytest.mark.skipif(not sharing.AVAILABLE, reason="this system has n
 JOB = Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}})
 
 
-class Script:
+class ScriptedStream:
     """A stream from which a worker receives a list of messages."""
 
     address = "there:50051"
@@ -42,7 +42,7 @@ class Script:
 
 
 def follow(transport: str, *messages: pb.TrainResponse) -> None:
-    stream: Any = Script(*messages)
+    stream: Any = ScriptedStream(*messages)
     asyncio.run(WorkerSession(WorkerIdentity("w"), transport=transport).follow(stream))
 
 

@@ -23,7 +23,7 @@ from paramserver.worker.exchange.server import Server
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.program_session import Event, ProgramSession, PullRows, Push, Request, Rows, Step
 from paramserver.worker.session import WorkerSession
-from tests.worker.script import Script
+from tests.worker.scripted_server import ScriptedStream
 
 FLOAT64 = np.dtype(np.float64)
 JOB_FILE = Job.from_dict(
@@ -58,7 +58,7 @@ class Worker:
             yield pb.TrainResponse(job=pb.JobStarted(job_id="j", job_json=self._job.to_json(), heartbeat_s=100.0))
             yield from messages
 
-        self.stream: Any = Script(conversation())
+        self.stream: Any = ScriptedStream(conversation())
         if self._job.program is None:
             session = WorkerSession(WorkerIdentity("w"), Access.unrestricted(), self._compute)
             # After short steps, a worker sends all its gradients in one message.
@@ -221,7 +221,7 @@ def test_rows_of_another_theta_never_reach_the_program(rows: pb.Rows, reason: st
 )
 def test_a_wrong_answer_of_a_follower_is_rejected(messages: list[pb.TrainResponse], reason: str) -> None:
     messages[-1].work.number = 1
-    stream: Any = Script(messages)
+    stream: Any = ScriptedStream(messages)
     follower = Server(stream)
     follower.start_job("j")
     follower.hold(Layout([("w", (2,))], "float64"), np.empty(2), None)

@@ -8,7 +8,7 @@ from itertools import chain
 
 import numpy as np
 
-from paramserver.models.model import check_flat
+from paramserver.models.array_values import check_flat
 from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job

@@ -42,7 +42,7 @@ def local_steps(
     if train.local_update == "difference" and hasattr(model, "local_steps"):
         raise ModelError(
             f"{type(model).__name__}.local_steps would never be called, because a job's local steps are plain gradient "
-            "descent: remove the method. To take them with your own optimizer, see docs/scripts.md#local-steps"
+            "descent: remove the method. To take them with your own optimizer, write a program: see docs/programs.md"
         )
     averaged = optimizer.averaged(theta)
     local = {name: values.copy() for name, values in theta.items()}

@@ -15,14 +15,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.models.array_values import checked_loss
 from paramserver.models.batches import Batch
 from paramserver.models.embeddings import keys_of
-from paramserver.models.model import (
-    Model,
-    Params,
-    call,
-    checked_loss,
-)
+from paramserver.models.model import Model, Params, call
 from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors import kernels
 from paramserver.wire.tensors.embeddings import GOLDEN_GAMMA, Keys, Table

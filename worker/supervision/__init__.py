@@ -1,4 +1,4 @@
-"""The worker as a supervisor: it runs no code of a job itself, but starts, restarts and ends the job's processes."""
+"""The worker as a supervisor: it runs no code of a job itself, but starts, restarts and ends the job's process."""
 
 from paramserver.worker.supervision.worker import WorkerSupervisor
 

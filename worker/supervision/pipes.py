@@ -1,4 +1,4 @@
-"""Child processes whose output the worker reads."""
+"""Child processes whose output their parent reads: a job process, or a rank of a launched program."""
 
 from __future__ import annotations
 
@@ -42,8 +42,6 @@ class PipedProcess(Supervised):
     def start_again(self) -> None:
         """Start a new process. The last one must have been collected."""
         self._partial_line = b""
-        #: Why the worker has killed the process; usually empty.
-        self._kill_reason = ""
         super().start_again()
         self._is_collected = False
         for stream, pipe in ((STDOUT, self.process.stdout), (STDERR, self.process.stderr)):
@@ -74,18 +72,6 @@ class PipedProcess(Supervised):
             with self.process:
                 pass
         return self.process.returncode
-
-    def kill(self, reason: str = "") -> None:
-        """Kill the process and its group, even if it is stopped."""
-        if not self._is_collected:
-            self._kill_reason = reason
-            kill_process_group(self.process)
-            # Discount the uptime, so that a process that keeps hanging uses up its restarts however long it ran.
-            self.started_at = float("inf")
-
-    def exit_reason(self) -> str:
-        """Return in one line how the process ended."""
-        return self._kill_reason or super().exit_reason()
 
     def on_output(self, stream: int, data: bytes) -> None:
         """Handle output that the process has written."""

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import logging
-import socket
 import time
 from collections import deque
-from collections.abc import Callable
 from itertools import takewhile
 from typing import Any
 
@@ -15,7 +13,6 @@ import grpc
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import WorkerServiceStub
 from paramserver.wire.errors import Busy, ParamserverError, RequestError, Unreachable, from_rpc_error
-from paramserver.wire.security.keys import use_key_for
 from paramserver.wire.transport.address import addresses_of
 from paramserver.wire.transport.grpc_channels import KEEPALIVE_OPTIONS, open_channel
 
@@ -37,12 +34,11 @@ _REPORT_TIMEOUT_S = 120.0
 class Reports:
     """Sends one report at a time, with the output that the server has not acknowledged."""
 
-    def __init__(self, server: str, worker: str, key: str) -> None:
+    def __init__(self, server: str, worker: str) -> None:
         self._server = server
         self._worker = worker
-        self._key = key
         #: The address of the last connection.
-        self.address = ""
+        self._address = ""
         self._channel: grpc.Channel | None = None
         #: The call that waits for its answer; None if there is none.
         self._call: Any = None
@@ -53,16 +49,15 @@ class Reports:
         self._unsent_bytes = 0
         # Start the sequence numbers from the clock, so that they keep increasing if the worker restarts.
         self._number = time.time_ns() // 1000
-        #: When the last answered report was made.
-        self.answered_at = self._sent_at = time.monotonic()
+        self._sent_at = time.monotonic()
         #: Why the last report got no answer; None if it got one.
         self.error: ParamserverError | None = None
 
-    def add(self, job_id: str, process: str, stream: pb.Output.Stream, data: bytes) -> None:
+    def add(self, job_id: str, stream: pb.Output.Stream, data: bytes) -> None:
         """Send output with the next report."""
         if data:
             self._number += 1
-            self.unsent.append((job_id, pb.Output(number=self._number, process=process, stream=stream, data=data)))
+            self.unsent.append((job_id, pb.Output(number=self._number, stream=stream, data=data)))
             self._unsent_bytes += len(data) + _PIECE_OVERHEAD_BYTES
             while self._unsent_bytes > _MAX_UNSENT_BYTES:
                 self._drop_oldest()
@@ -82,22 +77,22 @@ class Reports:
 
     @property
     def is_full(self) -> bool:
-        """Whether to apply backpressure to the processes, instead of dropping output that the server would accept."""
+        """Whether to apply backpressure to the process, instead of dropping output that the server would accept."""
         return self._unsent_bytes > _MAX_UNSENT_BYTES // 2 and self.error is None and self._call is not None
 
-    def exchange(self, report: Callable[[], pb.ReportRequest]) -> tuple[pb.ReportRequest, pb.ReportResponse] | None:
-        """Send a report if one is due. Return the last one with its answer, once that has arrived."""
+    def exchange(self, job_id: str) -> tuple[str, pb.ReportResponse] | None:
+        """Report on a job if that is due. Return the job of the last report and its answer, once that has arrived."""
         now = time.monotonic()
         try:
             if self._call is not None and self._call.done():
-                return self._request, self._receive()
+                return self._request.job_id, self._receive()
             if self._call is None and (now >= self._due_at or (self.error is None and self._is_behind)):
                 self._sent_at = now
                 self._due_at = float("inf")
-                self._send(report())
+                self._send(job_id)
         except (grpc.RpcError, Unreachable) as error:
             previous_error = str(self.error)
-            self.error = error if isinstance(error, Unreachable) else from_rpc_error(error, self.address)
+            self.error = error if isinstance(error, Unreachable) else from_rpc_error(error, self._address)
             if type(self.error) in (Busy, RequestError) and str(self.error) != previous_error:
                 log.warning("the server refuses this worker's reports: %s", self.error)
             self._due_at = now + _RETRY_DELAY_S
@@ -109,18 +104,15 @@ class Reports:
     def _is_behind(self) -> bool:
         return self._unsent_bytes > _MAX_UNSENT_BYTES // 8
 
-    def _send(self, request: pb.ReportRequest) -> None:
+    def _send(self, job_id: str) -> None:
         if self._channel is None:
-            self.address = addresses_of(self._server)[0]
-            if self._key:
-                use_key_for(self.address, self._key)
-            self._channel = open_channel(self.address, (*KEEPALIVE_OPTIONS, ("grpc.use_local_subchannel_pool", 1)))
-        if self.unsent and self.unsent[0][0] != request.job_id:
-            request = pb.ReportRequest(job_id=self.unsent[0][0])
+            self._address = addresses_of(self._server)[0]
+            self._channel = open_channel(self._address, (*KEEPALIVE_OPTIONS, ("grpc.use_local_subchannel_pool", 1)))
+        if self.unsent and self.unsent[0][0] != job_id:
+            job_id = self.unsent[0][0]
             self._due_at = 0.0
-        request.worker = self._worker
-        request.host = socket.gethostname()
-        request.output.extend(output for _, output in takewhile(lambda each: each[0] == request.job_id, self.unsent))
+        request = pb.ReportRequest(worker=self._worker, job_id=job_id)
+        request.output.extend(output for _, output in takewhile(lambda each: each[0] == job_id, self.unsent))
         stub = WorkerServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._request = request
         self._call = stub.Report.future(request, timeout=_REPORT_TIMEOUT_S)
@@ -129,7 +121,6 @@ class Reports:
         response: pb.ReportResponse = self._call.result()
         self._call = None
         self.error = None
-        self.answered_at = self._sent_at
         self._due_at = min(self._due_at, time.monotonic() + response.pause_s)
         while self.unsent and self._request.output and self.unsent[0][1].number <= self._request.output[-1].number:
             self._drop_oldest()

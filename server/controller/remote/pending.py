@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
 
-from paramserver.server.controller.inbox import Inbox
+from paramserver.server.controller.inbox import CompletePush, Inbox
 from paramserver.server.controller.remote.arrivals import Arrivals, GradientId
 from paramserver.server.controller.remote.remote_partition import RemotePartition
 from paramserver.server.engine import events as ev
@@ -16,14 +15,6 @@ from paramserver.server.partition.partition import Partition
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
-
-
-class CompletePush(NamedTuple):
-    """Gradients of one worker that have arrived on all servers."""
-
-    gradients: Sequence[Received]
-    #: Whether the worker also asks for its next work.
-    pulls: bool
 
 
 class PendingTensors:
@@ -41,7 +32,7 @@ class PendingTensors:
         engine: Engine,
         partition: Partition,
         remotes: Sequence[RemotePartition],
-        inbox: Inbox[Any],
+        inbox: Inbox,
         feed: Callable[[ev.Event], None],
     ) -> None:
         self._engine = engine

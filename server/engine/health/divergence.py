@@ -16,7 +16,7 @@ from paramserver.server.engine.events import Effect
 from paramserver.server.engine.health.first_loss import FirstLoss
 from paramserver.server.engine.leases import ShardState
 from paramserver.server.engine.stopping import divergence_advice
-from paramserver.server.engine.view import TrainingView
+from paramserver.server.engine.view import EngineView
 from paramserver.snapshots.engine_state import EngineState, Growth, Magnitudes
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import DIVERGED
@@ -70,7 +70,7 @@ class Divergence:
             latest = {number: each for number, each in saved.growth.latest.items() if number < job.server.servers}
             self.growth = saved.growth.model_copy(update={"latest": latest})
 
-    def on_sample(self, engine: TrainingView, sample: ev.Sampled, effects: list[Effect]) -> None:
+    def on_sample(self, engine: EngineView, sample: ev.Sampled, effects: list[Effect]) -> None:
         """Note the magnitudes on one server."""
         growth = self.growth
         growth.latest[sample.partition] = Magnitudes(gradient=sample.gradient, theta=sample.theta)
@@ -88,7 +88,7 @@ class Divergence:
             growth.overflow_version = 0
         self.review(engine, effects)
 
-    def on_not_finite(self, engine: TrainingView, seen: ev.NotFiniteSeen, effects: list[Effect]) -> None:
+    def on_not_finite(self, engine: EngineView, seen: ev.NotFiniteSeen, effects: list[Effect]) -> None:
         """Decide whether θ is to blame for a value that is not finite."""
         if not self.growth.first.gradient:
             return
@@ -100,7 +100,7 @@ class Divergence:
             self.growth.overflow_version = engine.version
             self.review(engine, effects)
 
-    def after_step(self, engine: TrainingView, effects: list[Effect]) -> None:
+    def after_step(self, engine: EngineView, effects: list[Effect]) -> None:
         """Review a program whose loss has changed. Other jobs are judged only at their end."""
         if not self._is_program:
             return
@@ -112,7 +112,7 @@ class Divergence:
         if self.first_loss.is_far_below(engine.loss) or "diverged" in engine.warnings:
             self.review(engine, effects)
 
-    def review(self, engine: TrainingView, effects: list[Effect], is_final: bool = False) -> None:
+    def review(self, engine: EngineView, effects: list[Effect], is_final: bool = False) -> None:
         """Add or withdraw the warning. `is_final` means that training has stopped, so the loss cannot recover."""
         # A network whose units have all died has small gradients again, but its θ stays huge.
         self.growth.is_explosive = self._is_exploding(engine.loss) or (
@@ -123,7 +123,7 @@ class Divergence:
         elif self._has_recovered(engine.loss):
             engine.warnings.withdraw("diverged")
 
-    def has_exploded(self, engine: TrainingView) -> bool:
+    def has_exploded(self, engine: EngineView) -> bool:
         """Return whether a program has diverged so badly that it should not continue from its θ."""
         if not self._is_program or "diverged" not in engine.warnings:
             return False
@@ -144,7 +144,7 @@ class Divergence:
         are_gradients_low = 0 < self._gradient_factor < WARNING_FACTOR / RECOVERY_FACTOR
         return are_gradients_low or not self._has_theta_grown(THETA_FACTOR / RECOVERY_FACTOR)
 
-    def _evidence(self, engine: TrainingView, is_final: bool) -> str:
+    def _evidence(self, engine: EngineView, is_final: bool) -> str:
         """Describe what shows that training has diverged; empty if nothing does."""
         loss = engine.loss
         steps = "1 step" if engine.step == 1 else f"{engine.step} steps"

@@ -10,7 +10,7 @@ from __future__ import annotations
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
 from paramserver.server.engine.placement.ranks import name_ranks
-from paramserver.server.engine.view import TrainingView
+from paramserver.server.engine.view import EngineView
 from paramserver.wire.job.length import counts_updates
 
 #: Warn once a rank has missed this share of the job's steps, but at least `MIN_STEPS` and at most `MAX_STEPS`.
@@ -35,18 +35,18 @@ class Participation:
         #: The notices that were given. They are about the job's speed, and not about its result.
         self._given: set[str] = set()
 
-    def after_step(self, engine: TrainingView, effects: list[Effect]) -> None:
+    def after_step(self, engine: EngineView, effects: list[Effect]) -> None:
         """Warn if the other ranks have trained for a long time without one that has data."""
         self._check_absence(engine, min(LONG_SHARE * engine.total_steps, MAX_STEPS), effects)
         if "never_pushed" in engine.warnings:
             _check_missing_ranks(engine, effects)
 
-    def at_end(self, engine: TrainingView, effects: list[Effect]) -> None:
+    def at_end(self, engine: EngineView, effects: list[Effect]) -> None:
         """Like `after_step`, for a job that may have ended long before its last step."""
         self._check_absence(engine, LONG_SHARE * engine.step, effects)
         _check_missing_ranks(engine, effects)
 
-    def on_tick(self, engine: TrainingView, effects: list[Effect], now: float) -> None:
+    def on_tick(self, engine: EngineView, effects: list[Effect], now: float) -> None:
         """Warn of ranks that have not pushed yet, and of a job that cannot reach `train.updates`."""
         if not _applies(engine) or now < engine.train_started + PATIENCE_S:
             return
@@ -61,7 +61,7 @@ class Participation:
             )
             self._warn_once("empty", text, effects)
 
-    def _check_absence(self, engine: TrainingView, steps: float, effects: list[Effect]) -> None:
+    def _check_absence(self, engine: EngineView, steps: float, effects: list[Effect]) -> None:
         if not _applies(engine):
             return
         steps = max(MIN_STEPS, steps)
@@ -81,7 +81,7 @@ class Participation:
             effects.append(ev.Warn(text))
 
 
-def _absent_rank(engine: TrainingView, steps: float) -> int | None:
+def _absent_rank(engine: EngineView, steps: float) -> int | None:
     """Return a rank that has data but has missed this many steps; None if there is none."""
     newest_first = sorted(enumerate(engine.leases.shards), key=lambda each: -each[1].last_version)
     for later_ranks, (rank, shard) in enumerate(newest_first):
@@ -92,7 +92,7 @@ def _absent_rank(engine: TrainingView, steps: float) -> int | None:
     return None
 
 
-def _check_missing_ranks(engine: TrainingView, effects: list[Effect]) -> None:
+def _check_missing_ranks(engine: EngineView, effects: list[Effect]) -> None:
     """Warn if θ has had updates, but no push of some ranks has counted."""
     engine.warnings.withdraw("never_pushed")
     if not (_has_ranks(engine) and engine.version):
@@ -114,15 +114,15 @@ def _check_missing_ranks(engine: TrainingView, effects: list[Effect]) -> None:
         engine.warnings.add("never_pushed", text, effects)
 
 
-def _applies(engine: TrainingView) -> bool:
+def _applies(engine: EngineView) -> bool:
     return engine.job.program is not None and engine.job.train.mode == "async"
 
 
-def _has_ranks(engine: TrainingView) -> bool:
+def _has_ranks(engine: EngineView) -> bool:
     return engine.job.program is not None and engine.job.program.has_ranks
 
 
-def _explain_absence(engine: TrainingView, rank: int) -> str:
+def _explain_absence(engine: EngineView, rank: int) -> str:
     """Return the warning about a rank that has not pushed for a long time; empty if that is harmless."""
     absence = (
         f"rank {rank} has missed at least {engine.version - engine.leases.shards[rank].last_version} updates in a row"

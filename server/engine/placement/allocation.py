@@ -50,18 +50,18 @@ def fastest_allocation(tree: SumTree, speeds: Mapping[str, Speed], shards: Seque
     candidates = []
     for size in tree.group_sizes:
         if len(shards) % size == 0:
-            counts = fastest_counts(speeds, len(shards) // size, size)
+            counts = _fastest_counts(speeds, len(shards) // size, size)
             candidates.append(_in_ranges(shards, sorted(counts.items(), key=lambda item: -item[1])))
     return min(candidates, key=lambda allocation: round_s(tree, speeds, allocation))
 
 
-def fastest_counts(speeds: Mapping[str, Speed], groups: int, size: int, held: int = 0) -> dict[str, int]:
-    """Give each group of `size` shards to the worker that would finish it first, after `held` shards for each.
+def _fastest_counts(speeds: Mapping[str, Speed], groups: int, size: int) -> dict[str, int]:
+    """Give each group of `size` shards to the worker that would finish it first.
 
     In a tie, the worker with more shards wins.
     """
-    counts = dict.fromkeys(speeds, held)
-    offers = sorted((speed.round_s(held + size), -held, name) for name, speed in speeds.items())
+    counts = dict.fromkeys(speeds, 0)
+    offers = sorted((speed.round_s(size), 0, name) for name, speed in speeds.items())
     for _ in range(groups):
         name = offers[0][2]
         counts[name] += size

@@ -28,7 +28,7 @@ from paramserver.server.engine.events import Effect
 from paramserver.server.engine.leases import EXCLUDED_WEIGHT, TIMING_WINDOW, Leases, WorkerState
 from paramserver.server.engine.placement.allocation import Speed, fastest_allocation, round_s, with_fewer_sums
 from paramserver.server.engine.placement.payback import is_repaid
-from paramserver.server.engine.view import TrainingView
+from paramserver.server.engine.view import EngineView
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Seconds
 from paramserver.wire.tensors.sum_tree import sum_tree
@@ -134,7 +134,7 @@ class Balance:
         self._last_trade_term = leases.term
         self._is_trade_approved = False
 
-    def plan(self, engine: TrainingView, effects: list[Effect], now: float) -> None:
+    def plan(self, engine: EngineView, effects: list[Effect], now: float) -> None:
         """Adapt the weights to the speeds of the workers (rules 2 and 4). Called after every update and at ticks."""
         if now < self._planned_at + PLAN_INTERVAL_S:
             return

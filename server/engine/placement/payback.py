@@ -11,7 +11,7 @@ from statistics import median
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
 from paramserver.server.engine.leases import Leases
-from paramserver.server.engine.view import TrainingView
+from paramserver.server.engine.view import EngineView
 
 #: A move must save this multiple of its reading time, because the saving is an estimate and the copy takes disk space.
 PAYBACK_FACTOR = 2
@@ -20,12 +20,12 @@ PAYBACK_FACTOR = 2
 NOTABLE_IDLE_S = 3.0
 
 
-def is_repaid(engine: TrainingView, saved_per_step_s: float, reading_s: float, now: float) -> bool:
+def is_repaid(engine: EngineView, saved_per_step_s: float, reading_s: float, now: float) -> bool:
     """Return whether shorter steps make up for a pause in which workers read."""
     return saved_per_step_s * _remaining_steps(engine, now) > PAYBACK_FACTOR * reading_s
 
 
-def review_moves(engine: TrainingView, effects: list[Effect], now: float) -> None:
+def review_moves(engine: EngineView, effects: list[Effect], now: float) -> None:
     """Approve the moves that would balance the workers, or else report the workers that stay idle.
 
     The moves are judged together: if two workers have too many shards, relieving only one of them saves nothing.
@@ -61,7 +61,7 @@ def _highest_load(leases: Leases) -> float:
     )
 
 
-def _remaining_steps(engine: TrainingView, now: float) -> float:
+def _remaining_steps(engine: EngineView, now: float) -> float:
     stop = engine.job.stop
     finished = engine.step
     remaining: float = engine.total_steps - finished

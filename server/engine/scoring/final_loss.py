@@ -15,7 +15,7 @@ from paramserver.server.engine.events import Assignment, Effect, Kind
 from paramserver.server.engine.health.constant_baseline import explain_no_gain
 from paramserver.server.engine.health.no_progress import waited_s
 from paramserver.server.engine.scoring.scoring_round import ScoringRound, spare_sites
-from paramserver.server.engine.view import TrainingView
+from paramserver.server.engine.view import EngineView
 from paramserver.wire.statistics.score_sums import add_sums, constant_loss
 
 #: The job ends without its final loss if the missing shards have had no worker, or an overdue one, for this long.
@@ -28,7 +28,7 @@ NOT_SCORED = f"the result could not be scored on the training data, {_CONSEQUENC
 class FinalLoss:
     """One scoring of the training data. `best_version` is the version of the result; 0 if workers have that θ."""
 
-    def __init__(self, engine: TrainingView, best_version: int) -> None:
+    def __init__(self, engine: EngineView, best_version: int) -> None:
         self.best_version = best_version
         #: See `StatusResponse.constant_loss`. It is set by `result`.
         self.constant_loss = 0.0
@@ -36,13 +36,13 @@ class FinalLoss:
         # Training is over, so the gradients that are still being computed will be refused.
         self.round.begin(engine.version, may_change=False)
 
-    def assignments(self, engine: TrainingView, name: str, now: float) -> list[Assignment]:
+    def assignments(self, engine: EngineView, name: str, now: float) -> list[Assignment]:
         """Return the shards that a worker scores next."""
         leases = engine.leases
         pending = self.round.pending_among(available_shards(engine, name, now))[: leases.workers[name].processes]
         return [Assignment(Kind.LOSS, shard, leases.shards[shard].term, engine.clocks[shard]) for shard in pending]
 
-    def is_over(self, engine: TrainingView, now: float) -> bool:
+    def is_over(self, engine: EngineView, now: float) -> bool:
         """Return whether all shards are scored, or the others are not worth waiting for."""
         pending = self.round.pending
         if any(waited_s(engine, shard, now) < 0 for shard in pending):
@@ -52,7 +52,7 @@ class FinalLoss:
             return True
         return all(waited_s(engine, shard, now) >= PATIENCE_S for shard in pending)
 
-    def result(self, engine: TrainingView, effects: list[Effect]) -> float | None:
+    def result(self, engine: EngineView, effects: list[Effect]) -> float | None:
         """Return the mean loss over the rows of all shards, infinity if it is not finite; None if any are missing."""
         if self.round.pending:
             shard = min(self.round.pending)

@@ -15,7 +15,7 @@ from paramserver.server.engine.health import failures
 from paramserver.server.engine.scoring.final_loss import NOT_SCORED, FinalLoss
 from paramserver.server.engine.scoring.scoring_round import ScoringRound, spare_sites
 from paramserver.server.engine.scoring.validation import SiteScores, Validation
-from paramserver.server.engine.view import TrainingView
+from paramserver.server.engine.view import EngineView
 from paramserver.wire.job.schema import HELD_OUT
 from paramserver.wire.job.states import Ending
 
@@ -51,7 +51,7 @@ class Scorer:
         """See `Grant.best_version`."""
         return 0 if self._final is None else self._final.best_version
 
-    def add_assignments(self, engine: TrainingView, name: str, work: list[Assignment], now: float) -> None:
+    def add_assignments(self, engine: EngineView, name: str, work: list[Assignment], now: float) -> None:
         """Put the scoring that is due in front of a worker's next work."""
         if self._final is not None:
             scoring = self._final.assignments(engine, name, now)
@@ -63,7 +63,7 @@ class Scorer:
         engine.leases.workers[name].validates = bool(scoring)
         work[:0] = scoring
 
-    def _shards_to_validate(self, engine: TrainingView, name: str, work: list[Assignment], now: float) -> list[int]:
+    def _shards_to_validate(self, engine: EngineView, name: str, work: list[Assignment], now: float) -> list[int]:
         worker = engine.leases.workers[name]
         if self.round is not None:
             return self.round.pending_among(available_shards(engine, name, now))[: worker.processes]
@@ -78,7 +78,7 @@ class Scorer:
         self._asked_at_step = engine.step
         return [0]
 
-    def advance_final_loss(self, engine: TrainingView, effects: list[Effect], now: float) -> bool:
+    def advance_final_loss(self, engine: EngineView, effects: list[Effect], now: float) -> bool:
         """Begin or end the final loss of a job that `is_finishing`. Return whether waiting workers now have work."""
         if self._is_final_over:
             return False
@@ -99,7 +99,7 @@ class Scorer:
         effects.append(ev.BeginFinalLoss())
         return True
 
-    def abandon_final_loss(self, engine: TrainingView, reason: str, effects: list[Effect]) -> bool:
+    def abandon_final_loss(self, engine: EngineView, reason: str, effects: list[Effect]) -> bool:
         """Give up on the final loss after workers have failed. Return False if training or validation is unfinished."""
         if not engine.is_finishing or self._needs_validation(engine):
             return False
@@ -107,15 +107,15 @@ class Scorer:
         self._is_final_over = True
         return True
 
-    def is_complete(self, engine: TrainingView) -> bool:
+    def is_complete(self, engine: EngineView) -> bool:
         """Return whether a job that `is_finishing` has its last validation and its final loss, if it needs them."""
         return self._is_final_over or not (engine.job.has_final_loss or self._needs_validation(engine))
 
-    def _needs_validation(self, engine: TrainingView) -> bool:
+    def _needs_validation(self, engine: EngineView) -> bool:
         # After early stopping, the result is an earlier θ.
         return engine.cause != "validation" and self.validation.is_unscored(engine.version)
 
-    def on_scores(self, engine: TrainingView, scored: ev.Scored, effects: list[Effect], now: float) -> Verdict:
+    def on_scores(self, engine: EngineView, scored: ev.Scored, effects: list[Effect], now: float) -> Verdict:
         """Record the scores of θ, unless they are late or duplicates."""
         shard = engine.leases.shards[scored.shard]
         if self._final is not None or scored.training is not None:
@@ -137,7 +137,7 @@ class Scorer:
             return self._record(engine, scored, None, effects, now)
         return None
 
-    def _why_invalid(self, engine: TrainingView, scored: ev.Scored) -> str:
+    def _why_invalid(self, engine: EngineView, scored: ev.Scored) -> str:
         data = engine.job.data
         if data.sites:
             missing = [key for key in HELD_OUT if getattr(data, key) and getattr(scored, key) is None]
@@ -150,7 +150,7 @@ class Scorer:
             "began the job. Give all workers the same validation data"
         )
 
-    def advance_round(self, engine: TrainingView, effects: list[Effect], now: float) -> tuple[bool, Verdict]:
+    def advance_round(self, engine: EngineView, effects: list[Effect], now: float) -> tuple[bool, Verdict]:
         """Begin or end the pause in which θ is scored in parts.
 
         Returns:
@@ -179,13 +179,13 @@ class Scorer:
             return self.round.late_shards()
         return list(self.validation.shards)
 
-    def _is_round_due(self, engine: TrainingView) -> bool:
+    def _is_round_due(self, engine: EngineView) -> bool:
         if engine.phase != "train" or not self._needs_validation(engine):
             return False
         return engine.is_finishing or self.validation.is_due(engine.step)
 
     def _record(
-        self, engine: TrainingView, scored: ev.Scored, site_scores: SiteScores | None, effects: list[Effect], now: float
+        self, engine: EngineView, scored: ev.Scored, site_scores: SiteScores | None, effects: list[Effect], now: float
     ) -> Verdict:
         validation = self.validation
         is_current = scored.version == engine.version

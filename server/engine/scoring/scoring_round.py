@@ -17,7 +17,7 @@ from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.leases import Leases
 from paramserver.server.engine.placement.sites import Sites
 from paramserver.server.engine.scoring.validation import SiteScores
-from paramserver.server.engine.view import TrainingView
+from paramserver.server.engine.view import EngineView
 from paramserver.v1.paramserver_pb2 import ScoreSums
 from paramserver.wire.statistics.score_sums import INEXACT_AUC_WARNING, TOLERATED_AUC_ERROR, auc_error, combined_scores
 
@@ -99,7 +99,7 @@ class ScoringRound:
         return state.busy and state.holder is not None and not self._leases.workers[state.holder].validates
 
 
-def spare_sites(engine: TrainingView) -> int:
+def spare_sites(engine: EngineView) -> int:
     """Return how many sites a scoring round may leave out. Without sites, another worker can score any part."""
     return engine.job.train.backup_workers if engine.policy.quorum and engine.job.data.sites else 0
 

@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Callable
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.remote.pending import CompletePush
+from paramserver.server.controller.inbox import CompletePush
 from paramserver.server.engine import events as ev
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.intake import Received, header_of, receive_push

@@ -11,16 +11,15 @@ import jax
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.models.arithmetic_sample import Sample, sample_inputs
 from paramserver.models.array_examples import ArrayExamples, array_examples
 from paramserver.models.batches import Batch
 from paramserver.models.denominators import checked_denominator, split_loss
 from paramserver.models.examples import tree_map
 from paramserver.models.framework_model import (
     FrameworkModel,
-    Sample,
     blocks_of,
     check_table_batch,
-    sample_inputs,
     scores_of,
 )
 from paramserver.models.model import Params

@@ -16,9 +16,6 @@ from pathlib import Path
 from typing import Self
 
 from paramserver.client.connection.client import ControlClient
-from paramserver.client.connection.internal import InternalClient
-from paramserver.client.project import with_project
-from paramserver.client.script import default_run, run_script, script_job
 from paramserver.launch.local.cluster import check_counts
 from paramserver.launch.local.processes import START_TIMEOUT_S, STOP_GRACE_S, wait_until
 from paramserver.launch.ranks.leader import Leader
@@ -45,7 +42,6 @@ class RayCluster:
         ray.init(runtime_env={"working_dir": "."})
         with ps.RayCluster(workers=32) as cluster:
             result = ps.train("mlp", "train.csv", server=cluster)
-            cluster.launch("train.py", "--lr", "0.01")
 
     If a node is lost, training continues, and Ray restarts the lost workers on other nodes. Call the object to get the
     address of the server.
@@ -100,15 +96,6 @@ class RayCluster:
             JobFailed: if the server has died too often.
         """
         return self._address.result()
-
-    def launch(self, script: str | Path, *arguments: str) -> None:
-        """Run a script that calls `paramserver.torch.join` on the workers, as `paramserver launch --server` does.
-
-        Raises:
-            JobFailed: if the script fails.
-        """
-        with InternalClient(self) as client:
-            run_script(client, with_project(script_job(str(script), arguments)), default_run(str(script), arguments))
 
     def __enter__(self) -> Self:
         if not self._ray.is_initialized():

@@ -24,8 +24,9 @@ from pathlib import Path
 from typing import Any, cast
 
 from paramserver.launch.local.processes import STOP_GRACE_S, stop_processes, wait_until
+from paramserver.launch.ranks.command import Command
 from paramserver.launch.ranks.leader import Leader
-from paramserver.launch.ranks.program import Program, ProgramProcesses, show_output
+from paramserver.launch.ranks.program import ProgramProcesses, show_output
 from paramserver.launch.ranks.rank import Rank, describe
 from paramserver.models.files.archive import Archive, unpack
 from paramserver.system.processes import start_command
@@ -34,7 +35,6 @@ from paramserver.system.supervisor import Supervised, Supervisor
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError, Unreachable
 from paramserver.wire.job.file_names import list_names
-from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import use_no_key
 from paramserver.wire.versions import PROTOCOL
 from paramserver.worker.project import close_project, install_project
@@ -121,11 +121,11 @@ def start_hosts(
     base: Path,
     processes: int,
     restarts: int,
-    program: Program | None = None,
+    program: Command | None = None,
 ) -> None:
     """Run a rank on each host until the leader ends, and wait until all have reported.
 
-    A `program` must include its project archive.
+    A `program` must have its archive; see `Command.with_archive`.
 
     Raises:
         RequestError: if a host cannot be used.
@@ -141,8 +141,8 @@ def start_hosts(
     }
     setup |= {"base": str(base), "processes": processes, "restarts": restarts}
     if program is not None:
-        archive = base64.b64encode(program.command.archive).decode()
-        setup["program"] = {"command": program.command.to_json(), "workers": program.workers, "archive": archive}
+        archive = base64.b64encode(program.archive).decode()
+        setup["program"] = {"command": program.fields(), "archive": archive}
 
     def stop() -> None:
         for host in hosts:
@@ -185,10 +185,10 @@ def _program_of(setup: dict[str, Any]) -> Iterator[ProgramProcesses | None]:
     if (sent := setup.get("program")) is None:
         yield None
         return
-    base = Path(setup["base"])
-    program = Program(Job.from_json(sent["command"]).in_folder(base), setup["processes"], sent["workers"])
+    program = Command.model_validate(sent["command"])
+    base = program.folder
     project = unpack(base64.b64decode(sent["archive"]))
-    code = {name for name in project.files if name.endswith(".py") or name == program.command.task.use}
+    code = {name for name in project.files if name.endswith(".py") or name == program.file}
     present = {name for name in project.files if os.path.isfile(base / name)}
     differing = {name for name in present if not _has_content(base / name, project.files[name][0])}
 

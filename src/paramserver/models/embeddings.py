@@ -8,9 +8,10 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.models.array_values import describe
 from paramserver.models.batches import Batch
 from paramserver.models.framework_model import reads_examples
-from paramserver.models.model import Model, Params, call, describe
+from paramserver.models.model import Model, Params, call
 from paramserver.system.mapped_files import release_pages
 from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.tensors.embeddings import (

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypeGuard
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.models.arithmetic_sample import Sample
 from paramserver.models.batches import Batch
 from paramserver.models.examples import Examples
 from paramserver.models.scores import Scores, accuracy, probabilistic, regression
@@ -19,14 +20,6 @@ from paramserver.wire.tensors.embeddings import Keys
 EVALUATION_BLOCK_ROWS = 256
 
 
-class Sample(NamedTuple):
-    """The result of a fixed computation in a framework, which shows how it rounds on this machine."""
-
-    #: A human-readable description of the library: its name, version and device.
-    library: str
-    values: NDArray[Any]
-
-
 class PreparedBatch(NamedTuple):
     """A batch whose examples have been read. Reading them again might give others, which need other rows."""
 
@@ -35,12 +28,6 @@ class PreparedBatch(NamedTuple):
     parts: list[tuple[Any, Any]]
     #: The rows that the batch looks up, sorted and distinct, by embedding table.
     keys: dict[str, Keys]
-
-
-def sample_inputs() -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Return two matrices of shapes (64, 300) and (300, 10), which have the same bits on every machine."""
-    values = np.arange(300 * 74, dtype=np.int64) ** 2 * 2654435761 % 1_000_003 / 1_000_003 - 0.5
-    return values[: 300 * 64].reshape(64, 300), values[300 * 64 :].reshape(300, 10)
 
 
 class FrameworkModel(ABC):

@@ -10,12 +10,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models import autodiff
+from paramserver.models.array_values import as_float, as_numpy, checked_loss, describe
 from paramserver.models.batches import Batch
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.error_text import describe_error
 from paramserver.models.scores import Scores, accuracy, probabilistic, regression
 from paramserver.wire.errors import ModelError, NotFinite, ParamserverError, did_you_mean
-from paramserver.wire.tensors.layout import Array, Layout, is_finite
+from paramserver.wire.tensors.layout import is_finite
 
 #: Tensors by name.
 Params: TypeAlias = dict[str, NDArray[Any]]
@@ -250,50 +251,6 @@ def loss_of(model: Model, params: Params, batch: Batch) -> float:
     return loss
 
 
-def as_numpy(value: Any) -> Any:
-    """Convert a JAX array, a torch tensor or a similar array to a numpy array. Return anything else unchanged."""
-    if isinstance(value, np.ndarray | np.generic):
-        return value
-    try:
-        if hasattr(value, "__array__"):
-            return np.asarray(value)
-        return np.from_dlpack(value) if hasattr(value, "__dlpack__") else value
-    except Exception as error:
-        raise ModelError(
-            f"an array of type {type(value).__name__} cannot be converted to a numpy array: {error}. Return it "
-            "detached and in CPU memory"
-        ) from error
-
-
-def _as_float(value: Any) -> float:
-    # Prefer `__float__`: a torch tensor that requires a gradient converts to a float, but not to a numpy array.
-    return float(value if hasattr(value, "__float__") else as_numpy(value))
-
-
-def check_finite(grad: Params, where: str = "") -> None:
-    """Check the values of a gradient.
-
-    Raises:
-        NotFinite: naming the tensor, if a value is NaN or infinite.
-    """
-    for name, value in grad.items():
-        values = np.asarray(value)
-        if not is_finite(values):
-            wrong = values[~np.isfinite(values)]
-            counts = f"{wrong.size} of {values.size} values are not finite"
-            raise NotFinite(f"{where}gradient {name!r} holds {wrong[0]}; {counts}")
-
-
-def check_flat(flat: Array, layout: Layout, where: str) -> None:
-    """Check the values of a gradient as one vector, which is faster than tensor by tensor.
-
-    Raises:
-        NotFinite: naming the tensor, if a value is NaN or infinite.
-    """
-    if not is_finite(flat):
-        check_finite(layout.views(flat), where)
-
-
 def _checked_arrays(params: Params, grad: Any) -> Params:
     """Return a gradient as numpy arrays, after checking that it has the names, shapes and dtypes of `params`."""
     if not isinstance(grad, dict):
@@ -308,17 +265,6 @@ def _checked_arrays(params: Params, grad: Any) -> Params:
             raise ModelError(f"the gradient lacks {name!r}; found: {', '.join(grad) or 'nothing'}")
         _check_tensor(name, arrays[name], param)
     return arrays
-
-
-def checked_loss(loss: Any) -> float:
-    """Return a loss as a float, after checking that it is a finite number."""
-    try:
-        value = _as_float(loss)
-    except (TypeError, ValueError):
-        raise ModelError(f"the loss is {describe(loss)}; a number is expected") from None
-    if not math.isfinite(value):
-        raise NotFinite(f"the loss is {value}; a finite number is expected")
-    return value
 
 
 def evaluate(model: Model, params: Params, batch: Batch) -> tuple[float, Scores]:
@@ -357,7 +303,7 @@ def metrics(model: Model, params: Params, batch: Batch) -> Scores:
     if hasattr(model, "metrics"):
         result = call(model, "metrics", params, batch)
         try:
-            return Scores({str(name): _as_float(value) for name, value in result.items()})
+            return Scores({str(name): as_float(value) for name, value in result.items()})
         except (AttributeError, TypeError, ValueError):
             raise ModelError(f"metrics returned {describe(result)}; a dict of numbers is expected") from None
     if hasattr(model, "predict"):
@@ -406,11 +352,3 @@ def call(model: Model, method: str, *arguments: Any) -> Any:
 
 def _failure(model: Model, method: str, error: Exception) -> ModelError:
     return ModelError(f"{type(model).__name__}.{method} raised {describe_error(error)}")
-
-
-def describe(value: Any) -> str:
-    """Describe a returned value in an error message."""
-    if isinstance(value, np.ndarray | np.generic):
-        return f"a {value.dtype} array of shape {value.shape}"
-    text = repr(value)
-    return f"{text[:60]}{'…' if len(text) > 60 else ''} ({type(value).__name__})"

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from paramserver.models.model import as_numpy, checked_loss
+from paramserver.models.array_values import as_numpy, checked_loss
 from paramserver.system.mapped_files import mapping_of, row_blocks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, NotFinite, RequestError, did_you_mean
@@ -40,7 +40,7 @@ NO_DATA_ADVICE = (
 _NO_GRADIENT_ADVICE = (
     "Leave frozen tensors out of both init and push. If no rank uses a tensor in this step, zeros are safe only "
     "with plain SGD: momentum, Adam and weight decay still move it. Models that take turns need a separate server "
-    "each, or a script; see docs/programs.md#tensors-without-a-gradient"
+    "each; see docs/programs.md#tensors-without-a-gradient"
 )
 
 #: The method that converts a PyTorch tensor to each dtype.

@@ -52,7 +52,8 @@ def atomically(path: Path, mode: int = 0o666, replace: bool = True, sync: bool =
     Libraries that need a path can write to `file.name` once the file is closed. Without `replace`, an existing file
     stays as it is. Without `sync`, a power failure may lose the content.
     """
-    temporary = temporary_name(path)
+    # The name is random, so that other users cannot take it first.
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     file = create(temporary, mode)
     try:
         with file:
@@ -68,11 +69,6 @@ def atomically(path: Path, mode: int = 0o666, replace: bool = True, sync: bool =
                 os.link(temporary, path)
     finally:
         temporary.unlink(missing_ok=True)
-
-
-def temporary_name(path: Path) -> Path:
-    """Return a name for the unfinished content of a file. It is random, so that other users cannot take it first."""
-    return path.with_name(f".{path.name}.{secrets.token_hex(8)}")
 
 
 def remove_unfinished(path: Path) -> None:

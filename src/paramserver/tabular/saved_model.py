@@ -12,34 +12,24 @@ Every run directory has these files too.
 from __future__ import annotations
 
 import json
-import zipfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from google.protobuf.json_format import ParseDict, ParseError
-from numpy.typing import NDArray
 
+from paramserver.models.files.saved_files import DATA_FILE, JOB_FILE, SCALING_FILE, THETA_FILE, stored_command
 from paramserver.models.loading.error_text import safe_error_text
 from paramserver.system.mapped_files import content_of
-from paramserver.system.new_files import atomically, remove_unfinished
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, RequestError
 from paramserver.wire.job.schema import Job
-from paramserver.wire.progress import reading
 from paramserver.wire.tensors.embeddings import load_tensors
 from paramserver.wire.tensors.layout import Array
-from paramserver.wire.tensors.overwrites import unchanged
-from paramserver.wire.tensors.tensor_file import file_pieces, make_header
 from paramserver.wire.versions import advice_on_writer, check_folder
-
-JOB_FILE = "job.json"
-DATA_FILE = "data.json"
-SCALING_FILE = "scaling.safetensors"
-THETA_FILE = "theta.safetensors"
 
 
 class SavedModel(NamedTuple):
@@ -67,13 +57,9 @@ def read_description(folder: Path) -> tuple[Job, Encoding]:
         RequestError: as `read_saved`.
     """
     check_folder(folder)
+    check_not_program(folder)
     with _translate_read_errors(folder):
         job = Job.from_json((folder / JOB_FILE).read_text(encoding="utf-8"))
-        if job.is_script:
-            raise RequestError(
-                f"{folder} contains the run of a script or a program, so it has no model that paramserver can load. A "
-                f"program's parameters are in {THETA_FILE} and theta.npz"
-            )
         stats = ParseDict(json.loads((folder / DATA_FILE).read_text(encoding="utf-8"))["stats"], pb.DatasetStats())
         scaling = read_tensors(folder / SCALING_FILE) if (folder / SCALING_FILE).exists() else None
         standardizer = None
@@ -81,6 +67,15 @@ def read_description(folder: Path) -> tuple[Job, Encoding]:
             mean = scaling["mean"]
             standardizer = Standardizer(mean, scaling.get("deviation", np.ones_like(mean)))
     return job, Encoding(job.data, stats, standardizer)
+
+
+def check_not_program(folder: Path) -> None:
+    """Raise `RequestError` if a folder is the run directory of a launched program."""
+    if stored_command(folder) is not None:
+        raise RequestError(
+            f"{folder} contains the run of a program, so it has no model that paramserver can load. Its parameters "
+            f"are in {THETA_FILE} and theta.npz"
+        )
 
 
 def read_theta(folder: Path) -> dict[str, Array]:
@@ -142,51 +137,3 @@ def redact_private_model(saved: SavedModel) -> SavedModel:
     stats.ClearField("sites")
     stats.ClearField("source_version")
     return SavedModel(job, Encoding(job.data, stats), saved.theta)
-
-
-def check_format(path: Path) -> None:
-    """Check that `write_theta` knows the file extension.
-
-    Raises:
-        RequestError: if it does not.
-    """
-    if path.suffix not in _FORMATS:
-        raise RequestError(f"{path}: unknown file extension {path.suffix!r}; allowed are {' and '.join(_FORMATS)}")
-
-
-def write_theta(path: Path, theta: Mapping[str, NDArray[Any]]) -> None:
-    """Write named tensors as `.npz` or `.safetensors`, by the extension of `path`. The same θ gives the same bytes.
-
-    Raises:
-        RequestError: if the extension is unknown, the file cannot be written, or θ is from an overwritten file.
-    """
-    check_format(path)
-    remove_unfinished(path)
-    try:
-        with atomically(path) as file, unchanged(theta.values()):
-            _FORMATS[path.suffix](file, theta)
-    except OSError as error:
-        raise RequestError(f"{path}: cannot be written: {error.strerror or error}") from None
-
-
-def _write_npz(file: BinaryIO, theta: Mapping[str, NDArray[Any]]) -> None:
-    # np.savez takes names as keyword arguments and so does not allow a tensor named "file".
-    with zipfile.ZipFile(file, "w") as archive:
-        for name, values in theta.items():
-            with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
-                np.lib.format.write_array(member, values, allow_pickle=False)
-
-
-def _write_safetensors(file: BinaryIO, theta: Mapping[str, NDArray[Any]]) -> None:
-    tensors = {name: np.asarray(values) for name, values in theta.items()}
-    try:
-        header = make_header(tensors)
-    except ValueError as error:
-        raise OSError(str(error)) from None
-    with reading(header.file_bytes, "writing the parameters") as report:
-        for piece in file_pieces(header, tensors):
-            file.write(piece)
-            report(file.tell())
-
-
-_FORMATS = {".npz": _write_npz, ".safetensors": _write_safetensors}

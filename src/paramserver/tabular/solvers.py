@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from paramserver.tabular.readers.data_profile import DataProfile
+from paramserver.models.data_profile import DataProfile
 from paramserver.tabular.recipes import CLICK_MODELS, DENSE_MODELS, LINEAR_MODELS, apply_recipe
 from paramserver.tabular.warm_start import open_start_at
 from paramserver.wire.errors import JobError, ParamserverError

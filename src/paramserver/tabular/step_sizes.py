@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from paramserver.tabular.readers.data_profile import DataProfile
+from paramserver.models.data_profile import DataProfile
 from paramserver.tabular.recipes import CLICK_MODELS, DENSE_MODELS, LINEAR_MODELS
 from paramserver.tabular.solvers import (
     BATCH_SIZE,

@@ -146,6 +146,12 @@ class TrainingData:
             parts = [*parts[:_MAX_SITES_SHOWN], "…"]
         return ", ".join(parts)
 
+    @property
+    def scaling(self) -> dict[str, NDArray[np.float64]]:
+        """The content of `scaling.safetensors`: `mean` and `deviation`, where the job needs them."""
+        arrays = {"mean": self.mean, "deviation": self.deviation}
+        return {name: values for name, values in arrays.items() if values is not None}
+
     def summary(self) -> dict[str, Any]:
         """Return the content of `data.json`: everything except mean and deviation."""
         return {

@@ -16,6 +16,7 @@ import numpy as np
 
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.embeddings import declared_tables
+from paramserver.models.files.saved_files import DATA_FILE, JOB_FILE, SCALING_FILE, THETA_FILE
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.session_objects import PREFIX
@@ -23,15 +24,7 @@ from paramserver.models.model import Model, Params
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.linear_units import has_linear_shapes, to_training_units
 from paramserver.tabular.models.sparse import ClickModel
-from paramserver.tabular.saved_model import (
-    DATA_FILE,
-    JOB_FILE,
-    SCALING_FILE,
-    THETA_FILE,
-    read_description,
-    read_tensors,
-    read_theta,
-)
+from paramserver.tabular.saved_model import read_description, read_tensors, read_theta
 from paramserver.tabular.shards.warm_start_statistics import adopt_categories, adopt_labels, with_earlier_scaling
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ModelError, RequestError, how_to_set

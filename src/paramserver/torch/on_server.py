@@ -120,8 +120,8 @@ def _with_optimizer_name(settings: dict[str, Any]) -> dict[str, Any]:
         if _is_of_torch_optim(value):
             raise RequestError(
                 f"{key} is an object of PyTorch, which the server cannot run. Give a name and settings, such as "
-                "optimizer='adamw', learning_rate=0.001, schedule='cosine', or keep your objects in your own loop "
-                "with paramserver.torch.join(module, optimizer, scheduler)"
+                "optimizer='adamw', learning_rate=0.001, schedule='cosine', or use PyTorch's "
+                "DistributedDataParallel, in which every process has its own optimizer"
             )
     name = settings.get("optimizer")
     return settings | {"optimizer": name.lower()} if isinstance(name, str) and name.lower() in OPTIMIZERS else settings

@@ -1,6 +1,6 @@
 """The public `Client`: the calls of `ControlClient`, and those that need to know the model and the data.
 
-The code for tables is imported by the methods that use it, so a program that only watches jobs starts quickly.
+The code for tabular data and models is imported by the methods that use it, because programs need neither.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from paramserver.client.connection.client import ControlClient
 from paramserver.client.connection.internal import InternalClient
 from paramserver.client.connection.ownership import check_job_ownership
 from paramserver.client.connection.status import Status
-from paramserver.models.loading.access import Access
+from paramserver.models.files.saved_files import check_format, write_theta
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, RequestError
 from paramserver.wire.job.schema import Job
@@ -70,9 +70,13 @@ class Client(ControlClient):
 
     def _prepare(self, job: Job, job_id: str, absent_s: float | None = None) -> Job:
         """Send the job's files, and fill in the defaults of its model."""
+        job = super()._prepare(job, job_id, absent_s)
+        if job.program is not None:
+            return job
+        from paramserver.models.loading.access import Access
         from paramserver.training.settings.defaults import complete
 
-        return complete(super()._prepare(job, job_id, absent_s), Access.unrestricted(job.folder), logs_method=True)
+        return complete(job, Access.unrestricted(job.folder), logs_method=True)
 
     def pull(
         self,
@@ -123,8 +127,6 @@ class Client(ControlClient):
     def _pull_in_data_units(self, job: str, best: bool, file: str | Path | None) -> tuple[dict[str, Array], int]:
         path = None if file is None else Path(file)
         if path is not None:
-            from paramserver.tabular.saved_model import check_format, write_theta
-
             check_format(path)
         pulled, status = self._pull(pb.PullRequest(job_id=job, best=best), path)
         theta = pulled.theta
@@ -179,6 +181,7 @@ class Client(ControlClient):
             NotReady: if the parameters are not initialised yet.
         """
         from paramserver.models.files.locations import is_remote
+        from paramserver.models.loading.access import Access
         from paramserver.models.loading.model_names import load_model
         from paramserver.training.results.evaluate import HeldOutData, evaluate, scores_of_sites
 

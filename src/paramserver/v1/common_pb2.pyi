@@ -82,7 +82,7 @@ class Platform(_message.Message):
     def __init__(self, system: _Optional[str] = ..., versions: _Optional[str] = ..., arithmetic: _Optional[str] = ...) -> None: ...
 
 class Output(_message.Message):
-    __slots__ = ("number", "process", "stream", "data")
+    __slots__ = ("number", "worker", "stream", "data")
     class Stream(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         STREAM_UNSPECIFIED: _ClassVar[Output.Stream]
@@ -94,14 +94,14 @@ class Output(_message.Message):
     STREAM_STDERR: Output.Stream
     STREAM_NOTICE: Output.Stream
     NUMBER_FIELD_NUMBER: _ClassVar[int]
-    PROCESS_FIELD_NUMBER: _ClassVar[int]
+    WORKER_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     number: int
-    process: str
+    worker: str
     stream: Output.Stream
     data: bytes
-    def __init__(self, number: _Optional[int] = ..., process: _Optional[str] = ..., stream: _Optional[_Union[Output.Stream, str]] = ..., data: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., worker: _Optional[str] = ..., stream: _Optional[_Union[Output.Stream, str]] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class DatasetStats(_message.Message):
     __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "categories", "names", "weight", "squared_weight", "source_version", "dates", "label_type", "label_is_column", "label_mean", "label_deviation", "class_sizes", "sites", "largest_shard_rows", "layout")

@@ -13,7 +13,7 @@ ParamserverError
 ├── JobFailed               the job ran and failed: exit status 1
 │   ├── JobLost             the server does not have the job
 │   ├── RolledBack          a server has lost updates that the program relies on
-│   └── ScriptFailed        a launched process has failed
+│   └── ProgramFailed       a launched process has failed
 ├── ProtocolError           a peer sent a message that breaks the protocol
 │   ├── TensorError         a tensor with a wrong shape, dtype, length or value
 │   └── PeerGone            a process that shared memory, or another server, is gone
@@ -101,7 +101,7 @@ class RolledBack(JobFailed):
     """θ has gone back to an earlier version. This ends a loop with `repeat=False`, or a read between two steps."""
 
 
-class ScriptFailed(JobFailed):
+class ProgramFailed(JobFailed):
     """A launched process has failed. `status` is its exit status."""
 
     def __init__(self, message: str = "", status: int = 1) -> None:

@@ -18,7 +18,7 @@ from paramserver.wire.security.printable import printable
 
 log = logging.getLogger(__name__)
 
-#: Begins each line that this package adds to a script's stderr. The worker sends such lines as notices.
+#: Begins each line that this package adds to the output of a job or of a launched program.
 NOTICE_PREFIX = "paramserver: "
 
 #: A missing process causes a warning only after this many seconds, because processes start and end in any order.

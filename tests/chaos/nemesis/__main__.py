@@ -9,11 +9,10 @@ It needs Linux with nftables. If `py-spy` is installed, the stacks of a run that
 Workloads:
     job      a job file; a server on machine 0, a worker on each machine, and a second job in the queue
     servers  the same with a server on every machine, and `work --processes 2`
-    loop     a PyTorch script under `paramserver launch` on each machine
-    local    the same with `local_steps`. Its bits may change, so only the agreement of the processes is checked
+    loop     a program, which is a PyTorch loop; `paramserver launch` on each machine, with the server on machine 0
 
-A fault is KIND:TARGET[:SECONDS], and A+B injects two at once. A TARGET is a machine (0, 1, 2), `all`, the `main`
-process of a script, or a role on a machine: server0, worker1, job1, child1, client2, launch0, script1.
+A fault is KIND:TARGET[:SECONDS], and A+B injects two at once. A TARGET is a machine (0, 1, 2), `all`, or a role on
+a machine: server0, worker1, job1, child1, client2, launch0, rank1.
     kill, freeze     SIGKILL, and the command is repeated after SECONDS; SIGSTOP
     off, wipe        the machine loses power without closing a connection, and boots with its disk or with a new one
     cut, deaf, mute  no packet passes; none arrives at the machine; none leaves it
@@ -23,7 +22,7 @@ process of a script, or a role on a machine: server0, worker1, job1, child1, cli
     flip, truncate   its newest saved state is damaged. Combine this with `kill` or `off`
 A fault begins when the training has recovered from the one before, unless it ends with
     @recovery        up to 3 s after the repair of the one before
-    @last, @validation, @save    in the last step; in a script's last validation; while the result is saved
+    @last, @validation, @save    in the last step; in a program's last validation; while the result is saved
 
 The exit status is 1 if a check fails. `stall` is the time without a new step, `late` is its part after the repair, and
 `rejoin` is the time from the repair until every machine computes again. Unlike a real power failure, `off` keeps data
@@ -60,7 +59,7 @@ def main() -> None:
     parser.add_argument("--longest", type=int, default=40, help="seconds of a random fault")
     parser.add_argument("--bound", type=int, default=150, help="seconds without progress that count as a hang")
     parser.add_argument("--steps", type=int, help="a multiple of 20; default: enough for the schedule")
-    parser.add_argument("--processes", type=int, default=1, help="of a script, on each machine")
+    parser.add_argument("--processes", type=int, default=1, help="ranks of a program on each machine")
     parser.add_argument("--save-every", type=int, default=5, help="seconds between saved states")
     parser.add_argument("--logs", type=Path, default=Path("runs", time.strftime("%Y%m%d-%H%M%S-nemesis")))
     parser.add_argument("--trial", nargs=2, help=argparse.SUPPRESS)

@@ -24,7 +24,7 @@ _ROLES = {
     "child": r"processes\.child",
     "client": r"paramserver train",
     "launch": r"paramserver launch",
-    "script": r"python\S* -- train\.py",
+    "rank": r"python\S* -- \S*train\.py",
     "": "",
 }
 
@@ -33,13 +33,6 @@ def processes(machine: Machine, role: str = "") -> list[Running]:
     """Return the live processes of a machine that have a role, without the shells that wait for them."""
     running = (each for each in machine.processes() if each.command.partition(" ")[0] not in ("", "sh", "cat"))
     return [each for each in running if re.search(_ROLES[role], each.command)]
-
-
-def has_pid(process: Running, pid: int) -> bool:
-    """Return whether a process has this id on its own machine."""
-    with suppress(OSError):
-        return bool(re.search(rf"NSpid:.*\s{pid}\n", Path(f"/proc/{process.pid}/status").read_text(encoding="utf-8")))
-    return False
 
 
 def send(victims: Iterable[Running], number: int) -> None:
@@ -98,7 +91,7 @@ def damage_state(kind: str, disk: Path, rng: random.Random) -> str:
     for _ in range(10):
         # The server may replace the file at any time.
         with suppress(FileNotFoundError):
-            files = [file for file in disk.glob("**/state/**/*") if file.suffix in (".safetensors", ".state")]
+            files = [*disk.glob("**/state/**/*.safetensors")]
             if not files:
                 break
             newest = max(files, key=lambda each: each.stat().st_mtime)

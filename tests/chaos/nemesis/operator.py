@@ -25,7 +25,6 @@ class Event(NamedTuple):
 
     at: float
     machine: int
-    pid: int
     kind: str
     words: list[str]
 
@@ -51,7 +50,7 @@ class Operator:
         #: What a user would notice, although it is no failure.
         self.notes: list[str] = []
         self._began, self._highest_step, self._read_bytes = time.time(), -1, 0
-        self._env = {RUN_VARIABLE if workload.is_script else KEY_VARIABLE: new_key(), "OMP_NUM_THREADS": "1"}
+        self._env = {RUN_VARIABLE if workload.is_program else KEY_VARIABLE: new_key(), "OMP_NUM_THREADS": "1"}
         (folder / "events").touch()
 
     def say(self, text: str) -> None:
@@ -116,8 +115,8 @@ class Operator:
             file.seek(self._read_bytes)
             lines = [line for line in file if line.endswith(b"\n")]
         self._read_bytes += sum(map(len, lines))
-        for at, machine, pid, kind, *words in (line.decode().split() for line in lines):
-            self.events.append(event := Event(float(at), int(machine), int(pid), kind, words))
+        for at, machine, kind, *words in (line.decode().split() for line in lines):
+            self.events.append(event := Event(float(at), int(machine), kind, words))
             self.seen.add(kind)
             if kind == "step":
                 self.computed_at[event.machine].append(event.at)
@@ -137,11 +136,11 @@ class Operator:
                 if command.failures > _MOST_FAILURES:
                     raise Stuck(f"{command.name} fails again and again")
         # Nobody adds a machine to a run that has ended.
-        has_ended = command.is_done or (self._workload.is_script and self.commands[0].is_done)
+        has_ended = command.is_done or (self._workload.is_program and self.commands[0].is_done)
         if command.process is not None or has_ended or is_down or time.time() < command.start_at:
             return
         machine = self._machines[command.machine]
-        env = self._env | {"TMPDIR": str(machine.home / "tmp"), "NEMESIS_TRIAL": str(self._folder)}
+        env = self._env | command.variables | {"TMPDIR": str(machine.home / "tmp"), "NEMESIS_TRIAL": str(self._folder)}
         with log.open("a", encoding="utf-8") as file:
             print(f"--- started at {time.time() - self._began:.1f}", file=file, flush=True)
             # Without the shell, `nsenter` would stop itself when the command is frozen.

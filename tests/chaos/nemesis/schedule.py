@@ -7,9 +7,7 @@ import random
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from tests.chaos.nemesis.workloads import SCRIPTS, STEP_S
-
-MACHINES = range(3)
+from tests.chaos.nemesis.workloads import MACHINES, STEP_S
 
 #: The moments at the end of a training at which a fault can begin.
 POINTS = ("last", "validation", "save")
@@ -47,10 +45,10 @@ def random_schedule(workload: str, seed: int, count: int, longest_s: int) -> lis
 
     The last entry hits the end of the training. Any three consecutive seeds cover all `POINTS`.
     """
-    rng, is_script = random.Random(seed), workload in SCRIPTS
-    roles = {"job": ["worker", "job"], "servers": ["worker", "job", "server", "child"]}.get(workload)
-    named = [f"{role}{machine}" for role in roles or ["launch", "script"] for machine in MACHINES]
-    named += ["server0", "main" if is_script else "client2"]
+    rng = random.Random(seed)
+    roles = {"job": ["worker", "job"], "servers": ["worker", "job", "server", "child"], "loop": ["launch", "rank"]}
+    named = [f"{role}{machine}" for role in roles[workload] for machine in MACHINES]
+    named += ["server0", "rank0" if workload == "loop" else "client2"]
 
     def draw(kind: str) -> str:
         machine, seconds = rng.choice(MACHINES), rng.randint(5, longest_s)
@@ -67,6 +65,9 @@ def random_schedule(workload: str, seed: int, count: int, longest_s: int) -> lis
             case "wipe" if workload == "servers":
                 # Machine 2 has the client's copy.
                 return f"wipe:{rng.choice([0, 1])}:5"
+            case "wipe" if workload == "loop":
+                # Machine 0 has the only saved state.
+                return f"wipe:{rng.choice([1, 2])}:5"
             case "off" | "wipe":
                 return f"{kind}:{machine}:5"
         return f"{kind}:{machine}:{seconds}"

@@ -15,8 +15,8 @@ from pathlib import Path
 from benchmarks.machines import Network, Running
 from tests.chaos.nemesis import damage
 from tests.chaos.nemesis.operator import Operator, Stuck
-from tests.chaos.nemesis.schedule import MACHINES, POINTS, Fault, parse
-from tests.chaos.nemesis.workloads import STEP_S, Workload
+from tests.chaos.nemesis.schedule import POINTS, Fault, parse
+from tests.chaos.nemesis.workloads import MACHINES, STEP_S, Workload
 
 #: How long the training stays at each of the `POINTS` if a fault waits there. A long validation looks like a hang.
 _POINT_S = {"last": 2, "validation": 30, "save": 2}
@@ -69,7 +69,7 @@ class Trial:
         for entry, following in pairwise([*schedule, ""]):
             self._disturb(entry, following.endswith("@recovery"))
         self._hurry_to("last")
-        for command in operator.commands[: 1 if self._workload.is_script else None]:
+        for command in operator.commands[: 1 if self._workload.is_program else None]:
             operator.expect(f"end of {command.name}", lambda each=command: each.is_service or each.is_done)
 
     def _hurry_to(self, point: str) -> None:
@@ -98,20 +98,15 @@ class Trial:
         if is_followed or moment in POINTS:
             return
         repaired = time.time()
-        rejoined = operator.recover(repaired, operator.bound_s if self._workload.is_script else 30)
+        rejoined = operator.recover(repaired, operator.bound_s if self._workload.is_program else 30)
         operator.wait(2)
-        usual_s = STEP_S * self._workload.local_steps
-        gaps = [(start + usual_s, end) for start, end in pairwise(operator.advances) if end - start > usual_s + 0.8]
+        gaps = [(start + STEP_S, end) for start, end in pairwise(operator.advances) if end - start > STEP_S + 0.8]
         stall, late = (sum(max(end - max(start, since), 0) for start, end in gaps) for since in (began, repaired))
         rejoin = "none" if rejoined is None else f"{rejoined - repaired:.1f} s"
         operator.say(f"  stall {stall:.1f} s, late {late:.1f} s, rejoin {rejoin}")
 
     def _victims(self, target: str) -> tuple[list[int], list[Running]]:
         """Return the machines and the processes that a target names."""
-        if target == "main":
-            main = next(event for event in reversed(self._operator.events) if "main" in event.words)
-            scripts = damage.processes(self._machines[main.machine], "script")
-            return [main.machine], [each for each in scripts if damage.has_pid(each, main.pid)]
         role, numbers = ("", [*MACHINES]) if target == "all" else (target[:-1], [int(target[-1])])
         found = [each for number in numbers for each in damage.processes(self._machines[number], role)]
         return numbers, self._rng.sample(found, min(1, len(found))) if role else found
@@ -119,8 +114,8 @@ class Trial:
     def _inject(self, fault: Fault) -> list[damage.Repair]:
         operator = self._operator
         if fault.kind in ("kill", "freeze") and not operator.wait(5, lambda: self._victims(fault.target)[1]):
-            # A job file cannot be held after its last step, so its processes may be gone by now.
-            if self._workload.is_script or "last" not in operator.seen:
+            # Processes may be gone after their last step.
+            if "last" not in operator.seen:
                 raise Stuck(f"there is no process {fault.target} to {fault.kind}")
             operator.notes.append(f"{fault.target} had ended before the {fault.kind}")
         numbers, victims = self._victims(fault.target)
@@ -154,17 +149,10 @@ class Trial:
         saved = workload.results([machine.home for machine in self._machines])
         reported = {event.words[0] for event in events if event.kind == "result"}
         problems = [f"no result of {job!r} was saved" for job, results in saved.items() if not results]
-        if workload.local_steps > 1:
-            if len(reported) > 1 or not all(each.endswith(f"/{workload.steps}/{workload.steps}") for each in reported):
-                problems.append(f"the processes end with different models or counters: {reported}")
-            models = {(event.words[0], event.words[1]) for event in events if event.kind == "epoch"}
-            if len(models) > len(dict(models)):
-                notes.append("an epoch ended with two models, which is right only if it was trained twice")
-        else:
-            for job, right in workload.undisturbed(self._folder.parent).items():
-                if wrong := (saved[job] | reported) - right:
-                    problems.append(f"{job!r} ended with {wrong}, and undisturbed with {right}")
-        if workload.is_script and (count := sum(event.kind == "save" for event in events)) > 1:
+        for job, right in workload.undisturbed(self._folder.parent).items():
+            if wrong := (saved[job] | reported) - right:
+                problems.append(f"{job!r} ended with {wrong}, and undisturbed with {right}")
+        if workload.is_program and (count := sum(event.kind == "save" for event in events)) > 1:
             notes.append(f"{count} processes began to save the result")
         return problems
 

@@ -10,14 +10,15 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks.machines import Machine, Process
 from paramserver.wire.transport.address import DEFAULT_PORT
 
-WORKLOADS = ("job", "servers", "loop", "local")
-SCRIPTS = ("loop", "local")
+WORKLOADS = ("job", "servers", "loop")
+
+MACHINES = range(3)
 
 #: A step sleeps this long, so trials need little CPU.
 STEP_S = 0.4
@@ -38,6 +39,7 @@ class Command:
     name: str
     machine: int
     words: Sequence[object]
+    variables: dict[str, str] = field(default_factory=dict)
     #: It runs until it is told to end.
     is_service: bool = False
     #: It is not started before this time.
@@ -53,21 +55,17 @@ class Workload:
 
     name: str
     steps: int
-    #: Of a script, on each machine.
+    #: The ranks of a program on each machine.
     processes: int
     save_every_s: int
 
     @property
-    def is_script(self) -> bool:
-        return self.name in SCRIPTS
+    def is_program(self) -> bool:
+        return self.name == "loop"
 
-    @property
-    def local_steps(self) -> int:
-        return 5 if self.name == "local" else 1
-
-    @property
-    def _script(self) -> list[str]:
-        return ["train.py", *map(str, (self.steps, self.local_steps, self.save_every_s))]
+    def _launch(self, processes: int) -> list[str]:
+        arguments = map(str, (self.steps, self.save_every_s))
+        return ["launch", "--processes", str(processes), "--run", "data/run", "train.py", *arguments]
 
     def install(self, folder: Path) -> None:
         """Copy the project to a folder."""
@@ -78,14 +76,14 @@ class Workload:
 
     def commands(self, machines: Sequence[Machine]) -> list[Command]:
         """Return the commands. For job files, the last one submits a second job, once it gets a `start_at`."""
+        if self.is_program:
+            group = {"WORLD_SIZE": str(len(machines)), "MASTER_ADDR": machines[0].host}
+            return [
+                Command(f"launch{number}", number, self._launch(self.processes), group | {"RANK": str(number)})
+                for number in range(len(machines))
+            ]
         addresses, commands = [machine.at(DEFAULT_PORT) for machine in machines], []
         listen = ["--listen", f"0.0.0.0:{DEFAULT_PORT}"]
-        if self.is_script:
-            for number in range(len(machines)):
-                place = ["--server", addresses[0]] if number else listen
-                words = ["launch", *place, "--processes", self.processes, "--run", "data/run", *self._script]
-                commands.append(Command(f"launch{number}", number, words))
-            return commands
         servers = addresses if self.name == "servers" else addresses[:1]
         for number in range(len(servers)):
             peers = ["--peers", ",".join(servers[1:])] if servers[1:] and not number else []
@@ -101,9 +99,9 @@ class Workload:
 
     def results(self, folders: Sequence[Path]) -> dict[str, set[str]]:
         """Return the results that each job has left in these folders."""
-        if self.is_script:
+        if self.is_program:
             files = (file for folder in folders for file in folder.glob("result.txt"))
-            return {"script": {file.read_text(encoding="utf-8") for file in files} - {""}}
+            return {"program": {file.read_text(encoding="utf-8") for file in files} - {""}}
         results = {}
         for job in ("first", "second"):
             files = (file for folder in folders for file in folder.glob(f"data/{job}/result.json"))
@@ -111,16 +109,16 @@ class Workload:
         return results
 
     def undisturbed(self, shared: Path) -> dict[str, set[str]]:
-        """Return the `results` of one process without a server. Trials that share a folder compute them once."""
-        folder = shared / f"undisturbed-{'script' if self.is_script else 'job'}-{self.steps}"
+        """Return the `results` of a run on one machine. Trials that share a folder compute them once."""
+        folder = shared / f"undisturbed-{'program' if self.is_program else 'job'}-{self.steps}"
         folder.mkdir(exist_ok=True)
-        train = ["-m", "paramserver.cli", "train", "--workers", "0"]
-        jobs = [[*train, f"{job}.toml", "--run", f"data/{job}"] for job in ("first", "second")]
+        jobs = [["train", "--workers", "0", f"{job}.toml", "--run", f"data/{job}"] for job in ("first", "second")]
         with (folder / "log").open("ab") as log:
             fcntl.flock(log, fcntl.LOCK_EX)
             if not all(self.results([folder]).values()):
                 self.install(folder)
                 env = os.environ | {"HOME": str(folder), "OMP_NUM_THREADS": "1"}
-                for words in [self._script] if self.is_script else jobs:
-                    subprocess.run([sys.executable, *words], cwd=folder, env=env, check=True, stdout=log, stderr=log)
+                for words in [self._launch(len(MACHINES) * self.processes)] if self.is_program else jobs:
+                    command = [sys.executable, "-m", "paramserver.cli", *words]
+                    subprocess.run(command, cwd=folder, env=env, check=True, stdout=log, stderr=log)
         return self.results([folder])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from paramserver import RequestError
-from paramserver.launch.ranks.environment import Group, find_group, is_one_of_several
+from paramserver.launch.ranks.environment import Group, find_group
 
 BATCH = {"SLURM_PROCID": "0", "SLURM_NTASKS": "6"}
 STEP = BATCH | {"SLURM_PROCID": "4", "SLURM_STEP_NUM_TASKS": "6"}
@@ -54,12 +54,6 @@ MPIRUN = {"OMPI_COMM_WORLD_RANK": "2", "OMPI_COMM_WORLD_SIZE": "3"}
 def test_which_variables_distinguish_launches(environment: dict[str, str], variable: str, launches: int) -> None:
     groups = [find_group(environment | {variable: value}) for value in "12"]
     assert len({group.launch_id for group in groups if group}) == launches
-
-
-def test_a_single_rank_is_alone_unless_torchrun_may_add_others() -> None:
-    single = {"RANK": "0", "WORLD_SIZE": "1"}
-    environments = BATCH, single, single | {"TORCHELASTIC_RUN_ID": "x"}, STEP
-    assert [*map(is_one_of_several, environments)] == [False, False, True, True]
 
 
 def test_a_malformed_variable_is_named() -> None:

@@ -37,7 +37,7 @@ def test_a_machine_has_one_worker_with_as_many_processes_as_shards_can_use(
 def test_a_given_number_of_processes_counts_for_each_rank() -> None:
     members = [member.model_copy(update={"processes": 3}) for member in on("aab")]
     plans = plan_workers([*members, Member(rank=3, machine="c", capacity=5)], None)
-    assert [(plan.processes, plan.is_automatic) for plan in plans.values()] == [(6, False), (3, False), (5, True)]
+    assert [plan.processes for plan in plans.values()] == [6, 3, 5]
 
 
 def test_a_worker_gets_the_cores_and_gpus_of_its_ranks_but_not_those_of_another_container() -> None:

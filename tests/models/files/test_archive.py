@@ -24,7 +24,8 @@ def test_an_archive_depends_only_on_names_contents_and_the_right_to_execute(tmp_
     os.utime(tmp_path / "a/größe.txt", (10**9, 10**9))
     assert pack(tmp_path / "a", ["bin/tool", "größe.txt"], {"big.csv": "it is large"}) == data
     assert unpack(data).stayed == {"big.csv": "it is large"}
-    written = unpack(data).write(tmp_path / "b")
+    unpack(data).write(tmp_path / "b")
+    written = tmp_path / "b/bin/tool", tmp_path / "b/größe.txt"
     assert [(path.read_bytes(), bool(path.stat().st_mode & 0o100)) for path in written] == [
         (b"two", True),
         (b"one\r\n", False),
@@ -91,4 +92,4 @@ def test_nothing_is_written_if_something_is_in_the_way(tmp_path: Path, name: str
 
 def test_files_that_could_not_be_unpacked_are_not_packed(tmp_path: Path) -> None:
     with pytest.raises(RequestError, match="rename one of them"):
-        pack(tmp_path, ["best.pt", "Best.pt"])
+        pack(tmp_path, ["best.pt", "Best.pt"], {})

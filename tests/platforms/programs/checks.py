@@ -108,10 +108,10 @@ def growing_table():
 
 
 def killed_parent():
-    """Print the ids of a server and of a launched command, and die once both are running."""
-    from paramserver.client.script import script_job, script_job_id
-    from paramserver.worker.options import WorkerOptions
-    from paramserver.worker.supervision import WorkerSupervisor
+    """Launch a program in this process, print the ids of its server and its restarted rank, and die."""
+    import runpy
+
+    import psutil
 
     code = "import os, time; print(os.getpid(), file=open('pids', 'a'), flush=True); time.sleep(3600)"
     Path("sleep.py").write_text(code, encoding="utf-8")
@@ -120,16 +120,21 @@ def killed_parent():
     def pids():
         return Path("pids").read_text(encoding="utf-8").split("\n")[:-1]
 
-    with LocalCluster(0) as cluster, ps.Client(cluster.address) as client:
-        job = script_job("sleep.py")
-        own = client.submit(job, job_id=script_job_id(job, client.address)), job
-        options = WorkerOptions(cluster.address, "own", str(Path.cwd()), is_unrestricted=True)
-        WorkerSupervisor(options, job=own, key=cluster.key).__enter__()
-        until(pids)
-        kill(int(pids()[0]))
-        until(lambda: len(pids()) == 2)
-        print(cluster.pids()["server"], pids()[1], flush=True)
-        kill(os.getpid())
+    def strike():
+        try:
+            until(pids)
+            kill(int(pids()[0]))
+            until(lambda: len(pids()) == 2)
+            children = psutil.Process().children(recursive=True)
+            # On Windows, the Python of a virtual environment only starts the real one, which has the same arguments.
+            *_, server = (each.pid for each in children if "paramserver.server" in each.cmdline())
+            print(server, pids()[1], flush=True)
+        finally:
+            kill(os.getpid())
+
+    threading.Thread(target=strike, daemon=True).start()
+    sys.argv[1:] = "launch", "sleep.py"
+    runpy.run_module("paramserver.cli", run_name="__main__")
 
 
 def have_ended():

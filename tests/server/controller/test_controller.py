@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.controller.controller import Controller, Resumption
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.inbox import Resumption
 from paramserver.server.engine import events as ev
 from paramserver.server.jobs.followers import begin_on_remotes
 from paramserver.server.partition.worker_session import Session

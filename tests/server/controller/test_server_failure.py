@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.server.controller.controller import Controller, Resumption
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.inbox import Resumption
 from paramserver.server.partition import worker_session as session
 from paramserver.server.partition.worker_session import MAX_QUEUED_THETA_ANSWERS, Session
 from paramserver.snapshots.snapshot import Snapshot

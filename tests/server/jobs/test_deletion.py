@@ -13,29 +13,15 @@ import pytest
 import paramserver as ps
 from paramserver.server.jobs.deletion import delete_job
 from paramserver.server.jobs.job_list import Caller
+from paramserver.wire.errors import JobLost
 from tests.support.processes.cluster import DEADLINE_S, Cluster, has_ended, until
 from tests.support.security.named_keys import add, using
 from tests.support.server.serving import ended, job, serving
 from tests.support.storage.state_directory import opened, snapshot
-from tests.support.workloads.held_line import HeldLine
+from tests.support.workloads.held_line import JOB, MODEL, HeldLine
+from tests.support.workloads.regression import data
 
 SECRET = "swordfish"
-
-SCRIPT = """
-import sys, torch
-from paramserver.torch import Variables, join
-
-print(sys.argv[1])
-model = torch.nn.Linear(1, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-run = join(model, optimizer, Variables(password=sys.argv[1]))
-for step in run.steps(torch.utils.data.DataLoader(torch.ones(4, 1), batch_size=2)):
-    for x in step:
-        step.backward(model(x).mean())
-    optimizer.step()
-    optimizer.zero_grad()
-open("result.txt", "w").write(sys.argv[1])
-"""
 
 
 def state_files(folder: Path) -> set[str]:
@@ -131,18 +117,21 @@ def test_a_deletion_that_fails_says_so_and_can_be_repeated(cluster: Cluster) -> 
 
 
 @pytest.mark.long
-def test_the_files_and_saved_states_of_a_script_are_deleted(cluster: Cluster) -> None:
-    pytest.importorskip("torch")
+def test_the_project_of_a_job_is_deleted(cluster: Cluster) -> None:
     server = cluster.server("127.0.0.1:0", "--state", "state-0")
     cluster.worker(server, "w", "--accept-code")
     before = state_files(cluster.folder)
     project = cluster.folder / "project"
     project.mkdir()
-    (project / "train.py").write_text(SCRIPT)
+    data(project)
+    (project / "line.py").write_text(MODEL)
+    text = JOB.format(word=SECRET, steps=2, rate=0.1, servers=1, mode="sync", durability="snapshot")
+    (project / "job.toml").write_text(text)
     code = "import os, paramserver.cli; os.chdir('project'); paramserver.cli.main()"
-    launch = cluster.popen("-c", code, "launch", "--server", server.address, "--name", "leak", "train.py", SECRET)
+    launch = cluster.popen("-c", code, "launch", "--server", server.address, "--name", "leak", "job.toml")
     assert launch.wait(100) == 0, cluster.logs()
-    assert all(any((cluster.folder / "state-0" / name).iterdir()) for name in ("files", "loops", "output"))
+    assert any(cluster.folder.glob("state-0/files/*"))
+    until(lambda: any(cluster.folder.glob("state-0/output/*")), "the output")
     assert cluster.run("cli", "delete", "leak", "--server", server.address)[0] == 0
     assert state_files(cluster.folder) == before | {"jobs.json"}
     assert (cluster.folder / "state-0" / "jobs.json").read_text() == "[]"
@@ -160,7 +149,22 @@ def test_the_memory_of_a_deleted_job_is_freed_and_its_lease_terms_are_not_reused
             await delete_job(jobs, "a", Caller())
             gc.collect()
             assert controller() is None
-            assert jobs.kinds.last_term() == term > 0
+            assert jobs.last_term == term > 0
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_a_job_that_has_just_ended_stays_for_a_moment_so_that_its_client_sees_the_end() -> None:
+    async def scenario() -> None:
+        async with serving(None) as jobs:
+            controller = await ended(jobs, "a", job())
+            deletion = asyncio.create_task(delete_job(jobs, "a", Caller()))
+            await asyncio.wait([deletion], timeout=1.0)
+            assert await jobs.find("a") is controller
+            await deletion
+            with pytest.raises(JobLost):
+                await jobs.find("a")
 
     asyncio.run(scenario())
 
@@ -180,19 +184,21 @@ def test_a_result_after_a_deletion_and_a_restart_counts_as_the_newest(tmp_path: 
 
 
 @pytest.mark.long
-def test_a_script_that_is_deleted_right_after_its_stop_ends_and_is_not_submitted_again(cluster: Cluster) -> None:
+def test_a_job_that_is_deleted_right_after_its_stop_ends_and_is_not_submitted_again(cluster: Cluster) -> None:
     pid_file = cluster.folder / "pid"
-    (cluster.folder / "sleep.py").write_text(
-        f"import os, time\nopen({str(pid_file)!r}, 'w').write(str(os.getpid()))\ntime.sleep(1000)\n"
-    )
+    data(cluster.folder)
+    hang = f"import os; pathlib.Path({str(pid_file)!r}).write_text(str(os.getpid())); time.sleep(1000)"
+    (cluster.folder / "line.py").write_text(MODEL.replace("self.calls += 1", hang))
+    text = JOB.format(word="w", steps=2, rate=0.1, servers=1, mode="sync", durability="snapshot")
+    (cluster.folder / "job.toml").write_text(text)
     server = cluster.server()
     cluster.worker(server, "w", "--accept-code")
-    launch = cluster.start("cli", "launch", "--server", server.address, "--name", "leak", "sleep.py")
-    script = psutil.Process(int(until(lambda: pid_file.exists() and pid_file.read_text(), "the script")))
+    launch = cluster.start("cli", "launch", "--server", server.address, "--name", "leak", "job.toml")
+    process = psutil.Process(int(until(lambda: pid_file.exists() and pid_file.read_text(), "the job's process")))
     with ps.Client(server.address, DEADLINE_S) as client:
         client.follow("leak")
         client.stop()
         client.delete("leak")
         assert launch.wait(DEADLINE_S) == 1
-        until(lambda: has_ended(script), "the script to end")
+        until(lambda: has_ended(process), "the job's process to end")
         assert client.jobs() == []

@@ -15,7 +15,6 @@ from paramserver.server.jobs import job_list, job_queue
 from paramserver.server.jobs.followers import Followers
 from paramserver.server.jobs.job_list import Caller
 from paramserver.server.jobs.job_manager import JobManager
-from paramserver.server.jobs.kinds import JobKinds
 from paramserver.server.rpc.status import describe, describe_job, describe_waiting, list_jobs
 from paramserver.server.storage.job_records import RECORDS_FILE, JobRecords
 from paramserver.server.storage.state_directory import StateDirectory
@@ -315,7 +314,20 @@ def test_the_queue_checks_the_owner_of_an_id_that_was_free_when_the_request_arri
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize(("owner", "step"), [(JobKinds, "new_controller"), (Followers, "prepare")])
+def test_the_server_of_a_single_run_takes_no_other_job() -> None:
+    async def scenario() -> None:
+        async with serving(None) as jobs:
+            jobs.queue.is_for_one_job = True
+            for _ in range(2):
+                await jobs.queue.submit("first", ENDLESS)
+            with pytest.raises(RequestError, match="belongs to a single run, and takes no other job"):
+                await jobs.queue.submit("second", ENDLESS)
+            assert states(jobs) == {"first": "running"}
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(("owner", "step"), [(JobManager, "new_controller"), (Followers, "prepare")])
 @pytest.mark.parametrize("error", [MemoryError(), OverflowError()])
 def test_a_job_that_cannot_start_for_an_unexpected_reason_fails_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: type, step: str, error: Exception

@@ -37,8 +37,9 @@ def test_later_changes_do_not_reach_the_backup(tmp_path: Path, monkeypatch: pyte
         (tmp_path / "a/deleted").unlink()
         # This appends to the file at first, and then rewrites it.
         output = job_output.JobOutput(tmp_path / "output")
-        for _ in range(10):
-            output.add([pb.Output(data=b"new")])
+        for number in range(1, 31):
+            output.add_report(pb.ReportRequest(worker="w", output=[pb.Output(number=number, data=b"new")]))
+        assert "old" not in (tmp_path / "output").read_text()
 
     assert read(tmp_path, change) == files
 

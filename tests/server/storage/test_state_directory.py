@@ -19,7 +19,6 @@ from paramserver.server.storage.marker import marker_text, read_marker
 from paramserver.server.storage.state_directory import TERMS_PER_START, StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
-from paramserver.wire.job.schema import Job
 from paramserver.wire.limits import KEPT_JOBS
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.support.storage.state_directory import JOB, listing, opened, refused_untouched, snapshot
@@ -251,16 +250,6 @@ def test_every_restart_gets_new_lease_terms(tmp_path: Path) -> None:
         with opened(tmp_path) as directory:
             firsts.append(directory.first_term)
     assert firsts == [0, TERMS_PER_START, 2 * TERMS_PER_START]
-
-
-def test_a_script_continues_from_the_snapshot_before_a_damaged_one(tmp_path: Path) -> None:
-    first = Snapshot.first("j", Job.from_dict({"task": {"use": "t.py"}, "data": {"source": "d"}, "script": {}}))
-    with opened(tmp_path) as directory:
-        directory.begin(first)
-        directory.save(first).file.write_bytes(b"damaged")
-    with opened(tmp_path) as directory:
-        newest = directory.pop_newest()
-        assert (newest and newest.job) == first.job
 
 
 def test_a_start_on_a_full_disk_finds_the_job_and_is_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import io
-import json
 import stat
 import struct
 import zipfile
-import zlib
-from collections.abc import Mapping
 
 from paramserver.wire.job.file_names import MAX_PROJECT_BYTES
 
@@ -57,16 +54,3 @@ HOSTILE = {
     "overlapping": lambda: with_fields(archive_of("ok", "x"), packed=10**6),
     "deep comment": lambda: archive_of("ok", comment="[" * 60_000),
 }
-
-
-def returned(files: Mapping[str, bytes], /, project: str = "", **claims: object) -> bytes:
-    """Return a stream of returned files, written without the package's code, with `claims` in its summary."""
-    summary = {
-        "project": project,
-        "files": len(files),
-        "bytes": sum(map(len, files.values())),
-    } | claims
-    lines = [json.dumps(summary).encode() + b"\n"]
-    for name, content in files.items():
-        lines += [json.dumps([name, len(content)]).encode(), b"\n", content, struct.pack("<I", zlib.crc32(content))]
-    return b"".join(lines)

@@ -1,8 +1,7 @@
-"""Members of a shared server, with their files, states and results."""
+"""Members of a shared server, with their files and results."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import grpc
@@ -38,18 +37,3 @@ def has_result(control: Control, job_id: str) -> bool:
     except grpc.RpcError as error:
         assert "no longer has its parameters" in str(error)  # noqa: PT017
         return False
-
-
-class State:
-    @property
-    def origin(self) -> dict[str, str]:
-        return {}
-
-    def digest(self) -> bytes:
-        return b"digest"
-
-    def save(self) -> tuple[int, Iterator[bytes]]:
-        return 14, iter([b"state of alice"])
-
-    def load(self, _data: bytes) -> None:
-        raise AssertionError("no other state exists")

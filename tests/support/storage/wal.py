@@ -81,8 +81,7 @@ class Logged(Training):
         directory = StateDirectory(self.folder)
         directory.save(Snapshot("job", self.controller.job))
         self.controller.wal = self.log = WriteAheadLog(self.controller, directory)
-        version = None if self.controller.store is None else self.controller.engine.version
-        self.checkpointer = Checkpointer(self.controller, directory, self.controller.wal, (), version)
+        self.checkpointer = Checkpointer(self.controller, directory)
         try:
             await super().train(*computes)
             await self.ended()

@@ -1,4 +1,4 @@
-"""A program, a job file and a script for `launch`, which a test can slow down, and a disk that it can hold up.
+"""A numpy program, a PyTorch loop and a job file, which a test can slow down, and a disk that it can hold up.
 
 They run in the test's folder. Their result depends on SLURM_ARRAY_TASK_ID. Every process appends a line to
 `logs/steps-TASK` in each step, and sleeps a little while `logs/slow` exists.
@@ -14,7 +14,7 @@ import numpy as np
 STEPS = 1000
 
 #: The arguments of `launch` for each kind of job. Each has two shards if two processes compute.
-ARGUMENTS = {"program": "--program fit.py", "job file": "job.toml", "script": "train.py"}
+ARGUMENTS = {"program": "fit.py", "job file": "job.toml", "PyTorch loop": "train.py"}
 
 _PACE = """
 import os, time
@@ -59,26 +59,20 @@ optimizer = {{ name = "sgd", learning_rate = 0.001, schedule = "constant" }}
 server = {{ snapshot_every_s = 3600 }}
 """
 
-_SCRIPT = f"""
+_PYTORCH_LOOP = f"""
 import torch
 from pace import TASK, note_step
-from paramserver.torch import join
+from paramserver.torch import connect
 
 torch.manual_seed(0)
 loader = torch.utils.data.DataLoader(torch.randn(8 * {STEPS}, 3), batch_size=8, shuffle=True)
 model = torch.nn.Linear(3, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
-run = join(model, optimizer, save_every_s=3600)
-for epoch in run.epochs(1):
-    for step in run.steps(loader):
-        for x in step:
+with connect(model, loader, epochs=1, optimizer="sgd", learning_rate=0.001, snapshot_every_s=3600) as run:
+    for epoch in run.epochs():
+        for x in run.batches():
             note_step()
-            step.backward((model(x) - TASK).square().mean())
-        optimizer.step()
-        optimizer.zero_grad()
-if run.is_main:
-    with open(f"logs/bits-{{TASK}}", "w") as file:
-        print([each.tolist() for each in model.parameters()], file=file)
+            (model(x) - TASK).square().mean().backward()
+            run.push()
 """
 
 #: A server's `fsync` waits while `logs/hold` exists, and then fails if `logs/full` exists.
@@ -99,7 +93,7 @@ if "--state" in sys.orig_argv:
 
 
 class Project:
-    """The files of all three kinds in a folder. For `hold` and `full`, put `disk` on the import path."""
+    """The files of all three jobs in a folder. For `hold` and `full`, put `disk` on the import path."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -109,7 +103,7 @@ class Project:
         )
         self.disk.mkdir(parents=True)
         (folder / "logs").mkdir()
-        files = {"pace.py": _PACE, "fit.py": _PROGRAM, "mean.py": _MODEL, "job.toml": _JOB, "train.py": _SCRIPT}
+        files = {"pace.py": _PACE, "fit.py": _PROGRAM, "mean.py": _MODEL, "job.toml": _JOB, "train.py": _PYTORCH_LOOP}
         for name, text in (files | {".disk/sitecustomize.py": _DISK}).items():
             (folder / name).write_text(text, encoding="utf-8")
         rng = np.random.default_rng(0)
@@ -120,10 +114,8 @@ class Project:
         file = self.folder / f"logs/steps-{task}"
         return file.read_bytes().count(b"\n") // 2 if file.exists() else 0
 
-    def bits(self, kind: str, run: str, task: int = 0) -> str:
+    def bits(self, run: str) -> str:
         """Return the parameters of a run that is done, as text."""
         assert json.loads((self.folder / run / "result.json").read_bytes())["status"] == "done"
-        if kind == "script":
-            return (self.folder / f"logs/bits-{task}").read_text(encoding="utf-8")
         with np.load(self.folder / run / "theta.npz") as theta:
-            return str(theta["w"].tolist())
+            return str({name: theta[name].tolist() for name in theta})

@@ -1,4 +1,4 @@
-"""A regression for `paramserver launch --program`, and a plain numpy loop that must end with the same bits."""
+"""A regression for `paramserver launch`, and a plain numpy loop that must end with the same bits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A program with dense tensors and a table for `paramserver launch --program`, and a plain loop that does the same."""
+"""A program with dense tensors and a table for `paramserver launch`, and a plain loop that does the same."""
 
 from __future__ import annotations
 

@@ -32,9 +32,6 @@ def job(**changes: Any) -> dict[str, Any]:
         "train": {"mode": "sync", "steps": 150, "dtype": "float64"},
         "optimizer": {"learning_rate": 0.05},
     }
-    if any(path.startswith("script__") for path in changes):
-        # A script refuses the settings of a model.
-        tables = {"task": tables["task"], "data": {"source": "data.npz", "shards": 4}, "train": {"steps": 150}}
     for path, value in changes.items():
         table, key = path.split("__")
         tables.setdefault(table, {})[key] = value

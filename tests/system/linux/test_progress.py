@@ -62,7 +62,7 @@ def test_a_meter_sees_transfers_and_no_heartbeats(pair: Pair, counts_sent: bool)
 
 
 def test_packets_after_a_lost_one_count_as_a_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
-    meter, readings = Meter(lambda: [3]), iter([(9000, 0, 0, 0, 1), (9000, 0, 0, 0, 500)])
+    meter, readings = Meter(lambda: [3]), iter([(9000, 0, 0, 1), (9000, 0, 0, 500)])
     monkeypatch.setattr("paramserver.system.linux.progress._read_info", lambda _: next(readings))
     assert [meter.idle_s(), meter.idle_s()] == [math.inf, 0]
 

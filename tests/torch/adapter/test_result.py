@@ -164,7 +164,7 @@ with connect(model, ratings(), epochs=2) as run:
 
 def test_the_run_directory_of_launch_with_two_servers_is_a_result(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(LAUNCHED, encoding="utf-8")
-    command = [sys.executable, "-m", "paramserver.cli", "launch", "--program", "--processes", "2", "--servers", "2"]
+    command = [sys.executable, "-m", "paramserver.cli", "launch", "--processes", "2", "--servers", "2"]
     environment = subprocess_env(str(Path(__file__).parents[3]))
     done = forked.run([*command, "train.py"], cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.tabular.saved_model import write_theta
+from paramserver.models.files.saved_files import write_theta
 from paramserver.training.directory.program_versions import ProgramVersion
 
 

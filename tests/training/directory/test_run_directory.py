@@ -10,9 +10,8 @@ import pytest
 import paramserver as ps
 from paramserver import Job
 from paramserver.client.connection.updates import Point
-from paramserver.client.script import default_run
 from paramserver.models.loading import session_objects
-from paramserver.training.directory.files import new_run, result_entry, runs_of
+from paramserver.training.directory.files import default_run, new_run, result_entry, runs_of
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.results.result import read_without_model
 from paramserver.wire.errors import RequestError

@@ -16,9 +16,9 @@ import psutil
 import pytest
 
 import paramserver as ps
+from paramserver.models.files import saved_files
 from paramserver.system import mapped_files
 from paramserver.system.disk import KEEPS_OPEN_FILES
-from paramserver.tabular import saved_model
 from tests.support.storage.small_files import treat_all_as_large
 
 pytestmark = pytest.mark.skipif(not KEEPS_OPEN_FILES, reason="Windows reads every model into memory")
@@ -155,8 +155,8 @@ def test_an_overwrite_during_save_keeps_the_earlier_model(
 
     model = ps.load(file.parent)
     model.save(tmp_path / "copy")
-    write = saved_model._FORMATS[".safetensors"]
-    monkeypatch.setitem(saved_model._FORMATS, ".safetensors", write_and_overwrite)
+    write = saved_files._FORMATS[".safetensors"]
+    monkeypatch.setitem(saved_files._FORMATS, ".safetensors", write_and_overwrite)
     with pytest.raises(ps.ModelError, match=OVERWRITTEN):
         model.save(tmp_path / "copy")
     np.testing.assert_array_equal(ps.load(tmp_path / "copy").predict(ROWS), trained.predict(ROWS))

@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 import paramserver as ps
-from paramserver.client.script import script_job
+from paramserver.launch.ranks.command import find_command
 from paramserver.server.storage.job_records import JobRecord, JobRecords
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.training.directory.run_directory import RunDirectory
+from paramserver.training.results.result import read_without_model
 from paramserver.training.runs.same_job import numbered_run, unfinished_run
 from paramserver.wire.errors import JobLost, NotReady
 from tests.support.callbacks import Interrupted, interrupt
@@ -156,11 +157,29 @@ def test_launch_gives_an_edited_job_file_a_new_run(
     assert "the run in runs/job is finished already" in caplog.text
 
 
-def test_the_run_of_a_script_is_not_taken_for_that_of_a_job_file(tmp_path: Path) -> None:
+def test_the_run_of_a_program_is_not_taken_for_that_of_a_job_file(tmp_path: Path) -> None:
     (tmp_path / "train.py").touch()
     run = tmp_path / "run"
     with RunDirectory(run) as directory:
-        directory.begin(script_job(str(tmp_path / "train.py"), []), tmp_path, 1)
-    with pytest.raises(ps.RequestError, match="has the run of a script"):
+        directory.begin_program(find_command(str(tmp_path / "train.py")))
+    with pytest.raises(ps.RequestError, match="has the run of a program"):
         train(run=run)
     assert numbered_run(run, make_job(), "") == tmp_path / "run-2"
+    for read in (ps.load, read_without_model):
+        with pytest.raises(ps.RequestError, match=r"contains the run of a program.*theta\.npz"):
+            read(run)
+
+
+def test_a_program_takes_over_the_directory_of_a_job_file_only_if_that_has_not_trained(tmp_path: Path) -> None:
+    (tmp_path / "train.py").touch()
+    command = find_command(str(tmp_path / "train.py"))
+    with RunDirectory(tmp_path / "begun") as directory:
+        directory.begin(make_job(), tmp_path, 1)
+    with RunDirectory(tmp_path / "begun") as directory:
+        directory.begin_program(command)
+    assert {file.name for file in tmp_path.glob("begun/*.json")} == {"job.json", "format.json"}
+    assert numbered_run(tmp_path / "begun", make_job(), "") == tmp_path / "begun-2"
+    train(run=tmp_path / "trained")
+    with RunDirectory(tmp_path / "trained") as directory, pytest.raises(ps.RequestError, match="run of a job file"):
+        directory.begin_program(command)
+    assert ps.load(tmp_path / "trained").theta

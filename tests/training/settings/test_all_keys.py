@@ -20,7 +20,7 @@ from paramserver.wire.errors import NotReady
 from paramserver.wire.job.keywords import KEYWORDS
 from paramserver.wire.job.optimizer_section import OPTIMIZERS
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.setting import MODEL, MODULE, OPERATION, PROGRAM, RESULT, SCRIPT
+from paramserver.wire.job.setting import MODEL, MODULE, OPERATION, PROGRAM, RESULT
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.conformance.table import FEATURES
 from tests.support.processes.cluster import Cluster, until
@@ -364,15 +364,10 @@ def test_a_program_uses_or_refuses_each_key(address: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", KEYWORDS)
-def test_modules_and_scripts_refuse_the_keys_that_are_not_for_them(name: str) -> None:
+def test_modules_refuse_the_keys_that_are_not_for_them(name: str) -> None:
     key, (value, _) = KEYWORDS[name], EXAMPLES[name]
     if value == key.default:
         value = not value
     if MODULE not in key.declared.kinds:
         with pytest.raises(ps.RequestError, match=f"^{name} "):
             with_canonical_names({name: value})
-    if SCRIPT not in key.declared.kinds and name != "balance":
-        sections = {"task": {"use": "train.py"}, "data": {"source": "train.py"}, "script": {}}
-        sections[key.section] = sections.get(key.section, {}) | {key.name: value}
-        with pytest.raises(ps.RequestError, match=key.name):
-            Job.from_dict(sections)

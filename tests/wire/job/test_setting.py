@@ -68,7 +68,6 @@ def test_a_new_key_of_workers_is_a_feature() -> None:
     [
         ({"privacy": {"noise": 1.0}}, "cannot be combined with privacy"),
         ({"optimizer": {"name": "lbfgs"}}, "cannot be combined with optimizer.name = 'lbfgs'"),
-        ({"script": {}}, "does not apply to a script"),
     ],
 )
 def test_a_new_key_is_refused_wherever_it_is_not_declared(sections: dict[str, Any], told: str) -> None:

@@ -41,9 +41,9 @@ def open_files() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-def test_a_secret_reaches_only_its_offer_in_its_scope(tmp_path: Path) -> None:
-    offer = MemoryOffer("one connection")
-    assert MemorySocket.connect(offer.secret, "another connection") is None
+def test_a_secret_reaches_only_its_offer(tmp_path: Path) -> None:
+    offer = MemoryOffer()
+    assert MemorySocket.connect(offer.secret[::-1]) is None
     for address in (b"\0" + os.urandom(31), bytes(tmp_path / "s")):
         with memory_files.new_socket() as service:
             service.bind(address)
@@ -56,7 +56,7 @@ def test_a_secret_reaches_only_its_offer_in_its_scope(tmp_path: Path) -> None:
 def test_a_stranger_who_knows_the_address_is_passed_over(guess: bytes) -> None:
     offer = MemoryOffer()
     with memory_files.new_socket() as stranger:
-        stranger.connect(_address(offer.secret, ""))
+        stranger.connect(_address(offer.secret))
         if guess:
             stranger.send(guess)
         invited, accepted = MemorySocket.connect(offer.secret), offer.accept()
@@ -82,7 +82,7 @@ def test_another_user_gets_nothing_even_with_the_secret() -> None:
     offer = MemoryOffer()
     with memory_files.new_socket() as stranger:
         with as_another_user():
-            stranger.connect(_address(offer.secret, ""))
+            stranger.connect(_address(offer.secret))
             stranger.send(offer.secret)
             foreign = MemoryOffer()
         assert offer.accept() is None

@@ -5,57 +5,26 @@ Launcher rank r, such as a host or an `srun` task, runs `processes` ranks of the
 
 from __future__ import annotations
 
-import hashlib
-import json
 import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 from paramserver.launch.local.processes import stop_processes
+from paramserver.launch.ranks.command import Command
+from paramserver.launch.ranks.process_environment import computing_environment
 from paramserver.launch.ranks.roles import Exit
 from paramserver.system.processes import RUN_VARIABLE, pipe_selector, start_command
 from paramserver.system.supervisor import Supervisor
 from paramserver.wire.child_process import JOB_NAME_VARIABLE, PROGRAM_VARIABLE, RANK_VARIABLE, WORKERS_VARIABLE
-from paramserver.wire.job.identity import identity_of
-from paramserver.wire.job.names import default_name
-from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import NOTICE_PREFIX
 from paramserver.wire.transport.address import SERVER_VARIABLE
-from paramserver.worker.supervision.environment import computing_environment
 from paramserver.worker.supervision.pipes import NOTICE, STDERR, STDOUT, PipedProcess, read_pipes
 
 #: Gets a rank of the program, one of `STDOUT`, `STDERR` and `NOTICE`, and whole lines.
 Show = Callable[[int, int, bytes], None]
-
-
-class Program(NamedTuple):
-    """A program that pulls and pushes, as `paramserver launch` runs it."""
-
-    #: The file, the arguments and the versions of the code, described as for a script. No server gets this job.
-    command: Job
-    #: The number of processes for each rank of the launcher, and in all.
-    processes: int
-    workers: int
-
-    @property
-    def name(self) -> str:
-        """The name of the job, unless the program chooses one."""
-        assert self.command.script is not None
-        return self.command.script.name or default_name(self.command)
-
-    @property
-    def identity(self) -> dict[str, str]:
-        """What must stay the same for a command to continue a run; see `wire.job.identity`."""
-        return identity_of(self.command) | {"the name": repr(self.name), "the number of ranks": str(self.workers)}
-
-    @property
-    def id(self) -> str:
-        """A hash of `identity`."""
-        return hashlib.sha256(json.dumps(self.identity, sort_keys=True).encode()).hexdigest()[:12]
 
 
 def show_output(logs: Path, rank: int, stream: int, lines: bytes) -> None:
@@ -122,17 +91,13 @@ class ProgramProcesses:
         copy: a folder with a copy of the project, if the program does not run in the user's own.
     """
 
-    def __init__(self, program: Program, rank: int, restarts: int, show: Show, copy: Path | None = None) -> None:
-        script = program.command.script
-        assert script is not None
-        self.program = program
-        self._ranks = range(rank * program.processes, (rank + 1) * program.processes)
-        self._threads = script.threads
+    def __init__(self, command: Command, rank: int, restarts: int, show: Show, copy: Path | None = None) -> None:
+        self.command = command
+        self._ranks = range(rank * command.processes, (rank + 1) * command.processes)
         self._restarts = restarts
         self._show = show
-        file = (copy or program.command.folder) / program.command.task.use
-        target = ("-m", script.module) if script.module else ("--", str(file))
-        self.command_line = [sys.executable, *target, *script.arguments]
+        target = ("-m", command.module) if command.module else ("--", str((copy or command.folder) / command.file))
+        self.command_line = [sys.executable, *target, *command.arguments]
         self.working_folder = copy
         self.pipes = pipe_selector()
         self._children: dict[RankProcess, Supervisor] = {}
@@ -142,10 +107,10 @@ class ProgramProcesses:
     def start(self, servers: str, key: str) -> None:
         """Start the processes, which connect to these servers with the key of the run."""
         variables = {PROGRAM_VARIABLE: "1", SERVER_VARIABLE: servers, RUN_VARIABLE: key}
-        variables |= {JOB_NAME_VARIABLE: self.program.name, WORKERS_VARIABLE: str(self.program.workers)}
+        variables |= {JOB_NAME_VARIABLE: self.command.job_name, WORKERS_VARIABLE: str(self.command.workers)}
         for number, rank in enumerate(self._ranks):
             variables[RANK_VARIABLE] = str(rank)
-            environment = computing_environment(variables, self._threads, number, len(self._ranks))
+            environment = computing_environment(variables, self.command.threads, number, len(self._ranks))
             supervisor = Supervisor(restarts=self._restarts, report=partial(self._notify, rank))
             self._children[RankProcess(self, rank, environment)] = supervisor
 

@@ -107,7 +107,7 @@ class Rank:
         program: ProgramProcesses | None = None,
         is_on_one_machine: bool = False,
     ) -> None:
-        self._member = member if program is None else member.model_copy(update={"program": program.program.id})
+        self._member = member if program is None else member.model_copy(update={"program": program.command.id})
         self._program = program
         self._reporter = Reporter(locate)
         self._folder = folder
@@ -278,7 +278,7 @@ class Rank:
     def _start_worker(self, plan: WorkerPlan, servers: str, key: str) -> LocalProcess:
         name = worker_name(self._member.rank)
         options = ["--server", servers, "--name", name, "--restarts", str(self._restarts)]
-        options += "--processes", "auto" if plan.is_automatic else str(plan.processes)
+        options += "--processes", str(plan.processes)
         # Accepting any code is safe here, because only the user who started the run has the run's key.
         options += "--base", str(self._base), "--unrestricted", "--accept-code"
         # Set this thread's CPU affinity, which the worker inherits.

@@ -52,8 +52,6 @@ class WorkerPlan(BaseModel, frozen=True):
     processes: int
     cores: tuple[int, ...]
     gpus: tuple[str, ...]
-    #: Whether the worker may choose the number of processes itself, because it has its machine to itself.
-    is_automatic: bool = False
 
 
 class Role(BaseModel, frozen=True):
@@ -99,7 +97,6 @@ def plan_workers(members: Iterable[Member], shards: int | None) -> dict[int, Wor
             processes=processes,
             cores=tuple(sorted({core for member in group for core in member.cores})),
             gpus=tuple(dict.fromkeys(gpu for member in group for gpu in member.gpus)),
-            is_automatic=shards is None and ranks[group[0].machine] == 1 and not group[0].processes,
         )
         for group, processes in zip(groups.values(), _divide_processes(wanted, shards or sum(wanted)), strict=True)
     }

@@ -49,8 +49,8 @@ class Archive(NamedTuple):
         """A hash of `digests`."""
         return hashlib.sha256(json.dumps(self.digests).encode()).hexdigest()
 
-    def write(self, folder: Path) -> list[Path]:
-        """Write the files below a folder, and return their paths.
+    def write(self, folder: Path) -> None:
+        """Write the files below a folder.
 
         Raises:
             RequestError: if a link would lead a file out of the folder or into a hidden one, or a file and a folder
@@ -69,7 +69,6 @@ class Archive(NamedTuple):
             path.parent.mkdir(parents=True, exist_ok=True)
             with atomically(path, 0o777 if is_executable else 0o666, sync=False) as file:
                 file.write(content)
-        return paths
 
 
 def is_sendable_path(name: str) -> bool:
@@ -98,8 +97,10 @@ def _check_names(names: Iterable[str]) -> None:
         raise RequestError(f"{files[min(both)]!r} is not a plain file, because a folder has its name: rename one")
 
 
-def pack(folder: Path, names: Collection[str], stayed: Mapping[str, str] | None = None) -> bytes:
+def pack(folder: Path, names: Collection[str], stayed: Mapping[str, str]) -> bytes:
     """Return an archive of files in a folder. Its bytes do not depend on their times, owners or order.
+
+    For `stayed`, see `Archive`.
 
     Raises:
         OSError: if a file cannot be read.
@@ -113,7 +114,7 @@ def pack(folder: Path, names: Collection[str], stayed: Mapping[str, str] | None 
             entry.external_attr = (stat.S_IFREG | 0o644 | (folder / name).stat().st_mode & stat.S_IXUSR) << 16
             archive.writestr(entry, (folder / name).read_bytes(), zipfile.ZIP_DEFLATED, compresslevel=1)
         # Cap the list, because a ZIP comment holds at most 64 kB.
-        listed = [each for each in sorted((stayed or {}).items()) if len(json.dumps(each)) < 300][:200]
+        listed = [each for each in sorted(stayed.items()) if len(json.dumps(each)) < 300][:200]
         archive.comment = json.dumps(dict(listed)).encode()
     return buffer.getvalue()
 
@@ -169,7 +170,7 @@ def archive_chunks(job_id: str, data: bytes) -> Iterator[pb.WriteProjectRequest]
         yield pb.WriteProjectRequest(job_id=job_id, last=end >= len(data), payload=data[start:end])
 
 
-def join_archive_chunks(replies: Iterable[pb.ReadFilesResponse]) -> bytes:
+def join_archive_chunks(replies: Iterable[pb.ReadProjectResponse]) -> bytes:
     """Return the archive in the answer of a server; empty if it has none.
 
     Raises:

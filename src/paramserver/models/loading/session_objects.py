@@ -27,6 +27,7 @@ import cloudpickle
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.models.files.saved_files import PICKLE_SUFFIX
 from paramserver.models.loading.import_path import (
     add_writer_path,
     added_folders,
@@ -38,9 +39,6 @@ from paramserver.models.loading.imported_files import ImportScan, imported_by, l
 from paramserver.models.loading.stale_modules import claim_for_object
 from paramserver.system.memory import drop_pages
 from paramserver.wire.errors import ModelError
-
-#: The extension of files that `write` creates.
-SUFFIX = ".pickle"
 
 #: The prefix of all names of objects.
 PREFIX = "session:"
@@ -72,7 +70,7 @@ _mappings = WeakSet[_Mapping]()
 def names_object(name: str) -> bool:
     """Return whether a name in a job stands for an object of the user's program, in memory or in a file."""
     file, _, _ = name.rpartition(":")
-    return name.startswith(PREFIX) or file.endswith(SUFFIX)
+    return name.startswith(PREFIX) or file.endswith(PICKLE_SUFFIX)
 
 
 def write(folder: Path, title: str, value: Any, with_user_modules: bool = False) -> Path:
@@ -82,7 +80,7 @@ def write(folder: Path, title: str, value: Any, with_user_modules: bool = False)
         ModelError: if the object cannot be written.
     """
     code, arrays = pickled(value, with_user_modules)
-    path = folder / f"{title}-{_digest(code)}{SUFFIX}"
+    path = folder / f"{title}-{_digest(code)}{PICKLE_SUFFIX}"
     with path.open("wb") as file:
         file.write(_PYTHON_LINE)
         if arrays:

@@ -12,6 +12,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from paramserver.models.files.saved_files import PICKLE_SUFFIX
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.error_text import describe_error
@@ -44,7 +45,7 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
     if origin in ("__main__", session_objects.PREFIX.rstrip(":")):
         how = f"{NAME_ARRAYS}, or name a function in a file: 'data.py:load'" if error is DataError else NAME_A_CLASS
         raise error(f"{name!r} exists only in this Python session: give it to train() itself, without a name, or {how}")
-    if origin.endswith(session_objects.SUFFIX):
+    if origin.endswith(PICKLE_SUFFIX):
         if access.is_restricted:
             raise error(f"this worker may not load {name!r}, because it can contain any code: {NAME_A_CLASS}")
         return load_written(name, folder / origin, error)

@@ -6,8 +6,9 @@ import math
 from collections.abc import Mapping, Sized
 from contextlib import suppress
 from pathlib import PurePath
-from typing import Any, NamedTuple
+from typing import Any
 
+from paramserver.models.data_profile import DataProfile
 from paramserver.models.files.reachability import is_unreachable
 from paramserver.models.loading.access import Access
 from paramserver.tabular.readers.formats import FORMATS, FileSummary, describe_files, open_source
@@ -15,18 +16,6 @@ from paramserver.wire.errors import ParamserverError
 
 #: Larger data is assumed to have a row for each of the default shards.
 _TINY_BYTES = 1 << 20
-
-
-class DataProfile(NamedTuple):
-    """The facts that defaults depend on. They are the same for a file, a folder, a pattern and a URL."""
-
-    #: 0 if the rows were not counted.
-    rows: int = 0
-    #: The size of all files; 0 if there are none that this machine can read.
-    nbytes: int = 0
-    is_sparse: bool = False
-    #: The number of feature columns, or for sparse data the mean number of stored values in a row; 0 if it is unknown.
-    row_values: int = 0
 
 
 def visible_files(name: str, access: Access) -> FileSummary | None:

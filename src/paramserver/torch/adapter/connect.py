@@ -51,7 +51,7 @@ def connect(
     All ranks pass the same arguments, and call `torch.manual_seed` with the same number first. Embeddings with
     `sparse=True` become tables. After the `with` block, the model has the result. docs/pytorch.md is the tutorial.
 
-    Under `paramserver launch --program`, leave out the address, the name, `rank` and `workers`. Without `launch`, the
+    Under `paramserver launch`, leave out the address, the name, `rank` and `workers`. Without `launch`, the
     process trains alone on a temporary server, unless you give an address or a rank.
 
     Example:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from paramserver.torch.model.state import STEP_COUNTER_NAME
+from paramserver.torch.model.layers import STEP_COUNTER_NAME
 from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.tensors.layout import Array
 

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from paramserver.models.files.saved_files import THETA_FILE
 from paramserver.system.mapped_files import content_of
-from paramserver.tabular.saved_model import THETA_FILE
 from paramserver.torch.adapter.tables import check_own_weights
 from paramserver.torch.model.embeddings.export import with_whole_weights
 from paramserver.torch.model.embeddings.weights import check_meta_tensors, sparse_weights

@@ -248,8 +248,8 @@ def _from_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
         description = "a batch_sampler" if kind is None else f"a {kind.__name__}"
         raise DataError(
             f"the DataLoader has {description}, but with the optimizer on the server, an epoch has every example "
-            "once: leave it out and set epochs or steps, or write your own loop with paramserver.torch.join, which "
-            "follows any sampler"
+            "once: leave it out and set epochs or steps, or write your own loop with paramserver.torch.connect, "
+            "which follows the sampler"
         )
     rows = len(sampler.dataset if kind is DistributedSampler else sampler)
     return examples if rows == len(examples) else examples.only(np.arange(rows))

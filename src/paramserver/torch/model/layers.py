@@ -9,6 +9,9 @@ import torch
 
 from paramserver.system.cores import local_rank
 
+#: A buffer of batch normalisation that only counts the steps.
+STEP_COUNTER_NAME = "num_batches_tracked"
+
 
 def without_compiler(module: torch.nn.Module) -> torch.nn.Module:
     """Return the module that `torch.compile` was given, whose parameters have their usual names."""

@@ -17,13 +17,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from paramserver.models.arithmetic_sample import Sample
 from paramserver.models.batches import Batch
 from paramserver.models.denominators import DENOMINATOR_ADVICE
 from paramserver.models.examples import tree_map
-from paramserver.models.framework_model import FrameworkModel, PreparedBatch, Sample, blocks_of
+from paramserver.models.framework_model import FrameworkModel, PreparedBatch, blocks_of
 from paramserver.models.model import Params
 from paramserver.models.scores import Scores
-from paramserver.torch.arithmetic import enable_determinism, sample
+from paramserver.torch.model.arithmetic import enable_determinism, sample
 from paramserver.torch.model.embeddings.export import with_whole_weights
 from paramserver.torch.model.embeddings.stand_in import check_not_loaded
 from paramserver.torch.model.embeddings.weights import check_meta_tensors, copy_without_rows, sparse_weights

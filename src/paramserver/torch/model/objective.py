@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 from paramserver.models.denominators import checked_denominator, split_loss
 from paramserver.models.framework_model import scores_of
 from paramserver.models.scores import Scores, with_denominator
-from paramserver.torch.cross_entropy import UNEVEN, backward_is_uneven
 from paramserver.torch.model.broadcasting import RefusingBroadcast
+from paramserver.torch.model.cross_entropy import UNEVEN, backward_is_uneven
 from paramserver.torch.model.examples import split
 from paramserver.torch.model.forward import Forward
 from paramserver.torch.model.outputs import (

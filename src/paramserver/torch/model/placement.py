@@ -14,8 +14,8 @@ from paramserver.models.loading.session_objects import on_disk
 from paramserver.torch.model.embeddings.passes import SparseEmbeddings
 from paramserver.torch.model.embeddings.weights import replaced, sparse_weights
 from paramserver.torch.model.forward import Forward, Mover
-from paramserver.torch.model.layers import allow_single_rows, without_compiler
-from paramserver.torch.model.state import STEP_COUNTER_NAME, assign
+from paramserver.torch.model.layers import STEP_COUNTER_NAME, allow_single_rows, without_compiler
+from paramserver.torch.model.state import assign
 from paramserver.wire.errors import ModelError
 
 #: The types of θ.

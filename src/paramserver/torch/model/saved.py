@@ -9,9 +9,10 @@ from typing import Any
 import torch
 
 from paramserver.torch.model.embeddings.weights import sparse_weights
+from paramserver.torch.model.layers import STEP_COUNTER_NAME
 from paramserver.torch.model.loss_names import loss_from
 from paramserver.torch.model.module import TorchModule
-from paramserver.torch.model.state import STEP_COUNTER_NAME, saved_tensors
+from paramserver.torch.model.state import saved_tensors
 from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors.embeddings import tensor_names
 

@@ -17,13 +17,10 @@ from paramserver.system.mapped_files import BLOCK_BYTES, row_blocks
 from paramserver.torch.model.embeddings.passes import read_rows
 from paramserver.torch.model.embeddings.stand_in import StandIn
 from paramserver.torch.model.embeddings.weights import SparseWeight, copy_without_rows, sparse_weights
-from paramserver.torch.model.layers import without_compiler
+from paramserver.torch.model.layers import STEP_COUNTER_NAME, without_compiler
 from paramserver.torch.model.objective import as_numpy
 from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors.embeddings import PLACEHOLDER, tensor_names, versions_name
-
-#: A buffer of batch normalisation that only counts the steps.
-STEP_COUNTER_NAME = "num_batches_tracked"
 
 
 def check_state_names(module: torch.nn.Module) -> None:

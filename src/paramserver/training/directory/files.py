@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+import logging
 import re
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
 from paramserver.system.owners import is_own_folder
-from paramserver.wire.errors import RequestError
+from paramserver.wire.errors import RequestError, StateError
 from paramserver.wire.job.names import array_task_suffix
 from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import warn_once
+from paramserver.wire.versions import check_folder
+
+log = logging.getLogger(__name__)
 
 #: The summary of the run, written when an attempt ends.
 RESULT_FILE = "result.json"
@@ -80,6 +87,28 @@ def remove_empty(folders: Sequence[Path]) -> None:
     with suppress(OSError):
         for folder in folders:
             folder.rmdir()
+
+
+def default_run(file: str, arguments: Sequence[str], name: str = "") -> Path:
+    """Return `runs/NAME` for a file or a module, with suffixes for any arguments, name and array task."""
+    suffix = f"-{hashlib.sha256(repr([[*arguments], name]).encode()).hexdigest()[:8]}" if arguments or name else ""
+    return RUNS_FOLDER / (Path(file).name.removesuffix(".py").removesuffix(".toml") + suffix + array_task_suffix())
+
+
+def numbered_folders(first: Path) -> Iterator[Path]:
+    """Yield `first`, `first-2`, … without end, except for directories of another format."""
+    return in_this_format(chain([first], (first.with_name(f"{first.name}-{number}") for number in count(2))))
+
+
+def in_this_format(paths: Iterable[Path]) -> Iterator[Path]:
+    """Leave out the directories of another format. The user has not named them, so they must not prevent training."""
+    for path in paths:
+        try:
+            check_folder(path)
+        except StateError:
+            warn_once(log, f"{path} is not continued, because another version of paramserver wrote it")
+        else:
+            yield path
 
 
 def runs_of(job: Job) -> list[Path]:

@@ -10,6 +10,7 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
+from paramserver.models.files.saved_files import CODE_FILE
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import code_versions
@@ -18,8 +19,6 @@ from paramserver.models.loading.session_objects import names_object
 from paramserver.models.model import Model
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
-
-CODE_FILE = "code.json"
 
 
 class ModelCode(BaseModel, frozen=True):

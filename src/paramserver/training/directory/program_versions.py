@@ -22,13 +22,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from paramserver.models.files.saved_files import THETA_FILE, write_theta
 from paramserver.server.storage.wal_reader import reach, segments
 from paramserver.snapshots.files import folders_of, snapshot_files, stored_jobs, stored_partitions, tag_of
 from paramserver.snapshots.newest import read_newest
 from paramserver.snapshots.snapshot import read_metadata
 from paramserver.system.disk import sync_folder
 from paramserver.system.new_files import copy_files, write_text
-from paramserver.tabular.saved_model import THETA_FILE, write_theta
 from paramserver.training.directory.files import (
     DENSE_THETA_FILE,
     PROGRAMS_FOLDER,
@@ -40,11 +40,13 @@ from paramserver.training.directory.files import (
 )
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.states import DIVERGED
-from paramserver.wire.limits import KEPT_VERSIONS
 from paramserver.wire.tensors.embeddings import without_tables
 from paramserver.wire.tensors.layout import Array
 
 log = logging.getLogger(__name__)
+
+#: A run directory keeps this many trained versions of a program, so that an edit can be undone.
+KEPT_VERSIONS = 5
 
 _LATEST_FILE = f"{PROGRAMS_FOLDER}/latest"
 _LAST_RUN_FILE = "last-run"

@@ -16,16 +16,23 @@ from typing import Any, BinaryIO
 from numpy.typing import NDArray
 
 from paramserver.client.connection.client import new_job_id
+from paramserver.launch.ranks.command import Command
 from paramserver.launch.ranks.rank import SERVERS_FOLDER
-from paramserver.models.built_in import BUILT_IN
-from paramserver.models.loading.session_objects import SUFFIX
-from paramserver.models.model import Model
+from paramserver.models.files.saved_files import (
+    CODE_FILE,
+    COMMAND_KEY,
+    DATA_FILE,
+    JOB_FILE,
+    PICKLE_SUFFIX,
+    SCALING_FILE,
+    THETA_FILE,
+    stored_command,
+    write_theta,
+)
 from paramserver.server.storage.run_state import repair_state
 from paramserver.snapshots.files import stored_jobs
 from paramserver.system import disk
 from paramserver.system.new_files import make_private, write_text
-from paramserver.tabular.saved_model import DATA_FILE, JOB_FILE, SCALING_FILE, THETA_FILE, write_theta
-from paramserver.tabular.training_data import TrainingData
 from paramserver.training.directory.files import (
     DATA_FOLDER,
     DENSE_THETA_FILE,
@@ -38,17 +45,14 @@ from paramserver.training.directory.files import (
     TRACE_FILE,
     job_text,
     missing_folders,
-    read_text,
     remove_empty,
     result_entry,
     wrap_disk_errors,
 )
 from paramserver.training.directory.history import HistoryFile
-from paramserver.training.directory.model_code import CODE_FILE, code_text
 from paramserver.training.directory.run_origin import ORIGIN_FILE, RunOrigin, read_origin, write_origin
 from paramserver.training.results.timeline import chrome_trace
 from paramserver.wire.errors import RequestError, RunInUse
-from paramserver.wire.job.file_names import LATEST_FILES_LINK, RETURNED_FOLDER
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
 from paramserver.wire.tensors.embeddings import without_tables
@@ -68,7 +72,7 @@ _RUN_FILES = frozenset(
 )
 #: The format file is not discarded with a run, because other ranks may be checking the directory meanwhile.
 _OWN_FILES = _RUN_FILES | {FORMAT_FILE}
-_CODE_FILES = re.compile(rf"[a-z_]+-[0-9a-f]{{32}}{re.escape(SUFFIX)}")
+_CODE_FILES = re.compile(rf"[a-z_]+-[0-9a-f]{{32}}{re.escape(PICKLE_SUFFIX)}")
 _LOG_FILES = re.compile(r"(server|worker|supervisor|host)(-\d+)?\.(log|address|address\.key)|(failure|launch)\.txt")
 #: A file that a killed process was writing; see `new_files.atomically`.
 _PARTIAL_FILES = re.compile(rf"\.({'|'.join(map(re.escape, _OWN_FILES))})\.[0-9a-f]{{16}}")
@@ -84,6 +88,9 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
     The other files are `job.json`, `data.json` (columns and classes), `history.jsonl` (a point or a validation per
     line), `theta.safetensors`, `theta.npz` (without tables), `result.json` and `logs/`. Runs with worker processes
     add `trace.json`, jobs with `data.standardize` add `scaling.safetensors`, and a user's own model adds `code.json`.
+
+    The run of a launched program has no `origin.json`, and its `job.json` holds only the `Command`. Its other files
+    are `result.json`, `logs/` and the files of `program_versions`.
 
     Args:
         path: a run, an empty directory, or one that does not exist.
@@ -106,7 +113,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
             self._lock = _lock(self.path, LOCK_TIMEOUT_S)
         try:
             with wrap_disk_errors(self.path):
-                #: How the run was started; None before its first attempt.
+                #: How the run was started; None before its first attempt, and for a program.
                 self.origin = _origin(self.path)
                 self.logs.mkdir(mode=0o700, exist_ok=True)
                 self._remove_files(_PARTIAL_FILES)
@@ -127,7 +134,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
 
     def __exit__(self, *_: object) -> None:
         """Release the directory. If no run was left in it, remove what was created for it."""
-        if (self.path / ORIGIN_FILE).exists():
+        if (self.path / ORIGIN_FILE).exists() or self.has_program:
             self._lock.close()
         else:
             if self._was_discarded:
@@ -170,9 +177,9 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         return bool(stored_jobs(self.state))
 
     @property
-    def has_script(self) -> bool:
-        """Whether this is the run of a script, or of a launched program."""
-        return '\n  "script": {' in read_text(self.path / JOB_FILE)
+    def has_program(self) -> bool:
+        """Whether this is the run of a launched program."""
+        return stored_command(self.path) is not None
 
     @property
     def is_on_server(self) -> bool:
@@ -213,22 +220,26 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
             write_origin(self.path, self.origin)
             self._remove_files(_CODE_FILES, but_named_in=text)
 
-    def write_code(self, job: Job, model: Model) -> None:
-        """Record where the code of a user's own model is."""
-        if job.task.use not in BUILT_IN:
-            with wrap_disk_errors(self.path):
-                write_text(self.path / CODE_FILE, code_text(job, model, self.path))
+    def begin_program(self, command: Command) -> None:
+        """Record the start of an attempt of a launched program. It replaces a job file's run that has not trained.
 
-    def restore(self, job: Job) -> None:
-        """Create the directory again after its files were deleted during an attempt."""
-        assert self.origin is not None
+        Raises:
+            RequestError: if the directory has the training progress of a job file.
+        """
+        if self.origin is not None:
+            if self.has_work:
+                raise RequestError(f"{self.path} has the run of a job file: choose another directory with --run")
+            self.start_over()
         with wrap_disk_errors(self.path):
-            for folder in (self.path, self.logs, self.state):
-                make_private(folder)
-            if not (self.path / LOCK_FILE).exists():
-                self._lock.close()
-                self._lock = _lock(self.path, 0.0)
-        self.begin(job, Path(self.origin.base), self.origin.workers)
+            if not (self.path / FORMAT_FILE).exists():
+                write_format(self.path, "run")
+            (self.path / RESULT_FILE).unlink(missing_ok=True)
+            write_text(self.path / JOB_FILE, json.dumps({COMMAND_KEY: command.fields()}, indent=2) + "\n")
+
+    def write_code(self, text: str) -> None:
+        """Record where the code of a user's own model is; see `model_code`."""
+        with wrap_disk_errors(self.path):
+            write_text(self.path / CODE_FILE, text)
 
     def record_trained_digests(self, digests: Mapping[str, str]) -> None:
         """Record the digests of the objects after training, so that the same objects can continue the run."""
@@ -243,17 +254,16 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         """Delete the snapshots."""
         shutil.rmtree(self.state, ignore_errors=True)
 
-    def write_data(self, data: TrainingData) -> None:
+    def write_data(self, summary: Mapping[str, Any], scaling: Mapping[str, NDArray[Any]]) -> None:
         """Write the description of the data, and the scaling of the features.
 
         Raises:
             RequestError: if the disk is full.
         """
         with wrap_disk_errors(self.path):
-            write_text(self.path / DATA_FILE, json.dumps(data.summary(), indent=2) + "\n")
-            scaling = {"mean": data.mean, "deviation": data.deviation}
-            if arrays := {name: values for name, values in scaling.items() if values is not None}:
-                write_theta(self.path / SCALING_FILE, arrays)
+            write_text(self.path / DATA_FILE, json.dumps(summary, indent=2) + "\n")
+            if scaling:
+                write_theta(self.path / SCALING_FILE, scaling)
 
     def report_earlier_result(self) -> dict[str, bool]:
         """Say so if an attempt without a result leaves an earlier one in place. Return entries for `result.json`."""
@@ -298,7 +308,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
     def delete_data(self) -> None:
         """Delete the copy of the training data that was written for worker processes. Each attempt writes its own."""
         shutil.rmtree(self.path / DATA_FOLDER / "source", ignore_errors=True)
-        for file in (self.path / DATA_FOLDER).glob(f"source-*{SUFFIX}"):
+        for file in (self.path / DATA_FOLDER).glob(f"source-*{PICKLE_SUFFIX}"):
             # Skip files that are still memory-mapped, which Windows cannot delete.
             with suppress(PermissionError):
                 file.unlink()
@@ -332,14 +342,18 @@ def check_usable(path: Path) -> None:
     check_folder(path)
     names = {entry.name for entry in path.iterdir()} if path.exists() else set()
     names -= {FORMAT_FILE, LOGS_FOLDER, LOCK_FILE, SERVERS_FOLDER}
-    # A script on a running server leaves only the files that it has returned.
-    if any(map(RETURNED_FOLDER.fullmatch, names)):
-        names.discard(LATEST_FILES_LINK)
-    others = sorted(name for name in names if not (_PARTIAL_FILES.fullmatch(name) or RETURNED_FOLDER.fullmatch(name)))
-    if others and _origin(path) is None:
+    others = sorted(name for name in names if not _PARTIAL_FILES.fullmatch(name))
+    if others and _origin(path) is None and stored_command(path) is None:
         raise RequestError(
             f"run directory {path} is not empty: it has {others[0]!r}, and no run. Choose an empty or a new one"
         )
+
+
+def read_command(run: Path) -> Command | None:
+    """Return the command that last launched a program in a run directory; None if there is no readable record."""
+    with suppress(ValueError):
+        return Command.model_validate(stored_command(run))
+    return None
 
 
 def _refuse_links(run: Path) -> None:

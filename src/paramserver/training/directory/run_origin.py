@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from paramserver.models.data_profile import DataProfile
 from paramserver.system.new_files import write_text
-from paramserver.tabular.readers.data_profile import DataProfile
 from paramserver.wire.job.schema import LENGTH_KEYS
 
 ORIGIN_FILE = "origin.json"

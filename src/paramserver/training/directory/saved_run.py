@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+from paramserver.models.files.saved_files import JOB_FILE, THETA_FILE
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.snapshots.snapshot import Snapshot, theta_of
 from paramserver.system.file_writer import cache_folder
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.tabular.linear_units import to_data_units
-from paramserver.tabular.saved_model import JOB_FILE, THETA_FILE, SavedModel, read_saved
+from paramserver.tabular.saved_model import SavedModel, check_not_program, read_saved
 from paramserver.training.directory.files import LOGS_FOLDER, STATE_FOLDER, result_entry
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.wire.errors import RequestError
@@ -37,6 +38,7 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
         RequestError: if there is no model yet, or the directory has another format.
     """
     check_folder(folder)
+    check_not_program(folder)
     warn_of_fallback(folder)
     # Prefer the saved parameters to a snapshot if the last attempt wrote them. Stopped attempts write them too.
     if not (folder / JOB_FILE).exists() or RunDirectory.is_done(folder) or result_entry(folder, "theta_sha256"):

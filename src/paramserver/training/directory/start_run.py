@@ -7,13 +7,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from paramserver.models.files.saved_files import THETA_FILE
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.error_text import safe_error_text
 from paramserver.models.loading.file_versions import data_version
 from paramserver.snapshots.files import newest_snapshots, stored_jobs, stored_partitions
 from paramserver.snapshots.parameters import Contents, Parameters
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.tabular.saved_model import THETA_FILE
 from paramserver.training.directory.files import RESULT_FILE, STATE_FOLDER, result_entry
 from paramserver.training.directory.run_origin import ORIGIN_FILE, read_origin
 from paramserver.wire.errors import RequestError, StateError

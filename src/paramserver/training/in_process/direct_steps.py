@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.remote.pending import CompletePush
+from paramserver.server.controller.inbox import CompletePush
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.intake import Received
 from paramserver.server.partition.round_sum import GradientValues

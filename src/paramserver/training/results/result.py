@@ -15,9 +15,10 @@ from numpy.typing import NDArray
 from paramserver.client.connection.updates import Point, Validation
 from paramserver.client.privacy import Privacy, describe_guarantee, privacy_of
 from paramserver.client.progress.words import format_count, format_seconds, name_of_loss, scores_text
+from paramserver.models.files.saved_files import DATA_FILE, JOB_FILE, SCALING_FILE
 from paramserver.models.model import Model
 from paramserver.tabular.linear_units import needs_unit_conversion
-from paramserver.tabular.saved_model import DATA_FILE, JOB_FILE, SCALING_FILE, read_saved
+from paramserver.tabular.saved_model import check_not_program, read_saved
 from paramserver.tabular.training_data import TrainingData
 from paramserver.training.directory.files import RESULT_FILE, TRACE_FILE
 from paramserver.training.directory.history import as_validation, read_history
@@ -252,6 +253,7 @@ def read_without_model(run: Path) -> Result:
         RequestError: if the directory has no run that has ended, or a file is damaged.
     """
     check_folder(run)
+    check_not_program(run)
     if not (run / JOB_FILE).is_file():
         why = f"has no {JOB_FILE}" if run.is_dir() else "is not a directory"
         raise RequestError(f"{run} {why}; the run directory of `paramserver train` or ps.train is expected")

@@ -23,6 +23,15 @@ from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.models.batches import Batch
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.embeddings import with_rows
+from paramserver.models.files.saved_files import (
+    CODE_FILE,
+    DATA_FILE,
+    JOB_FILE,
+    PICKLE_SUFFIX,
+    SCALING_FILE,
+    THETA_FILE,
+    write_theta,
+)
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
@@ -36,21 +45,13 @@ from paramserver.tabular.readers.copied_columns import open_copied_columns
 from paramserver.tabular.readers.formats import known_columns, stream_source
 from paramserver.tabular.readers.memory import open_table
 from paramserver.tabular.recipes import LINEAR_MODELS
-from paramserver.tabular.saved_model import (
-    DATA_FILE,
-    JOB_FILE,
-    SCALING_FILE,
-    THETA_FILE,
-    SavedModel,
-    redact_private_model,
-    write_theta,
-)
+from paramserver.tabular.saved_model import SavedModel, redact_private_model
 from paramserver.tabular.shards.block_size import row_blocks
 from paramserver.tabular.shards.scoring import ScoringReader, batch_without_labels, sources_to_score
 from paramserver.tabular.source import EmptyCell, Source
 from paramserver.tabular.training_data import predicts_classes
 from paramserver.training.directory.files import job_text
-from paramserver.training.directory.model_code import CODE_FILE, code_text
+from paramserver.training.directory.model_code import code_text
 from paramserver.training.results.evaluate import score
 from paramserver.training.results.prediction_files import Predictions, check_destination, write_predictions
 from paramserver.wire.errors import DataError, ModelError, RequestError
@@ -500,7 +501,7 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
 def _warn_of_key(folder: Path) -> None:
     """Warn and restrict the permissions if a saved model contains the user's key. A refusal could lose a long run."""
     has_key = key_search()
-    for file in (*folder.glob("*.json"), *folder.glob(f"*{session_objects.SUFFIX}")):
+    for file in (*folder.glob("*.json"), *folder.glob(f"*{PICKLE_SUFFIX}")):
         with file.open("rb") as opened:
             content = opened.read(_KEY_SEARCH_BYTES)
         if has_key(content):

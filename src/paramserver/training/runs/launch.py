@@ -1,4 +1,4 @@
-"""What `paramserver launch` does for every kind of file: it leads a run, or is one of its other ranks.
+"""What `paramserver launch` does for programs and job files alike: it leads a run, or is one of its other ranks.
 
 The ranks of a launcher such as `srun` find rank 0 and its key through the run directory, or through their environment.
 """
@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from paramserver.client.project import with_project
 from paramserver.launch.local.processes import START_TIMEOUT_S, wait_until
+from paramserver.launch.ranks.command import Command
 from paramserver.launch.ranks.environment import Group
 from paramserver.launch.ranks.leader import Leader
-from paramserver.launch.ranks.program import Program, ProgramProcesses, show_output
+from paramserver.launch.ranks.program import ProgramProcesses, show_output
 from paramserver.launch.ranks.rank import Rank, describe
 from paramserver.launch.ranks.rendezvous import Locate
 from paramserver.launch.ranks.roles import Member
@@ -27,7 +27,7 @@ from paramserver.system.new_files import make_private, write_text
 from paramserver.system.owners import is_own_folder
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.training.directory.files import LOGS_FOLDER, RESULT_FILE, read_text, result_entry, wrap_disk_errors
-from paramserver.training.directory.run_directory import RunDirectory, check_usable
+from paramserver.training.directory.run_directory import check_usable
 from paramserver.wire.errors import JobFailed, RequestError, RunInUse, Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import warn_once
@@ -72,8 +72,8 @@ class Launch(NamedTuple):
     restarts: int = MAX_RESTARTS
     server_per_machine: bool = False
     name: str = ""
-    #: What the ranks run instead of workers, if the file is a program that pulls and pushes.
-    program: Program | None = None
+    #: What the ranks run instead of workers, if the file is a program.
+    command: Command | None = None
     #: The number of servers, unless `server_per_machine` is set.
     servers: int = 1
 
@@ -97,10 +97,6 @@ class Launch(NamedTuple):
         """Whether the ranks may have to run servers."""
         return self.server_per_machine or self.servers > 1
 
-    def with_files(self, job: Job) -> Job:
-        """Return the job with the project's files if machines without them may take part."""
-        return with_project(job) if self.hosts or self.is_open else job
-
     def member(self) -> Member:
         """Describe this process as a rank."""
         group = self.group or Group()
@@ -112,25 +108,28 @@ class Launch(NamedTuple):
         """Return the rank that this process runs."""
         member = self.member()
         program = None
-        if self.program is not None:
+        if self.command is not None:
             show = partial(show_output, self.run / LOGS_FOLDER)
-            program = ProgramProcesses(self.program, member.rank, self.restarts, show)
+            program = ProgramProcesses(self.command, member.rank, self.restarts, show)
         return Rank(member, locate, self.run, base, world_size, self.restarts, program, self.is_on_one_machine)
 
-    def key(self, job: Job) -> str:
-        """Return the key of the run. The same command gets the same one, because other machines may wait for it."""
+    def key(self, description: str) -> str:
+        """Return the key of the run. The same command gets the same one, because other machines may wait for it.
+
+        `description` is a text about the job or the program that is the same on all ranks.
+        """
         ensure_key_for_run()
         if configured := os.environ.get(RUN_VARIABLE, "").strip():
             own_key()
             return read_text(Path(configured[1:])).strip() if configured.startswith("@") else configured
         if self.group and self.group.server:
-            # Derive the key from the job, which is all that ranks without a shared disk have in common.
-            return derive_key(f"run {self.name} {job.model_copy(update={'versions': {}, 'project': ''}).to_json()}")
+            # Derive the key from the only thing that ranks without a shared disk have in common.
+            return derive_key(f"run {self.name} {description}")
         return derive_key(f"run in {self.run.resolve()}")
 
 
 @contextmanager
-def lead_run(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
+def lead_run(launch: Launch, key: str, base: Path) -> Iterator[Leader]:
     """Yield the run's leader, and tell the other ranks when the run ends. After an interruption, they keep waiting."""
     group = launch.group or Group()
     run = launch.run
@@ -138,8 +137,9 @@ def lead_run(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
     check_folder(run)
     listen = launch.listen or join_address("127.0.0.1" if launch.is_on_one_machine else any_host(), _port(group.server))
     ranks = launch.world_size if launch.group or launch.hosts else 0
-    server_base = None if job.is_script else base
-    with Leader(run, launch.key(job), listen, server_base, ranks, launch.restarts, group.launch_id) as leader:
+    # The servers of a program load no code.
+    server_base = base if launch.command is None else None
+    with Leader(run, key, listen, server_base, ranks, launch.restarts, group.launch_id) as leader:
         try:
             yield leader
         except Exception as error:
@@ -154,40 +154,23 @@ def lead_run(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
         leader.end(waits=launch.group is not None)
 
 
-@contextmanager
-def record_attempt(directory: RunDirectory, job: Job) -> Iterator[dict[str, Any]]:
-    """Record the start of an attempt of a script or a program, and how it ends. Yield the entries of its result."""
-    if directory.has_work and not directory.has_script:
-        raise RequestError(f"{directory.path} has the run of a job file: choose another directory with --run")
-    directory.begin(job, job.folder, 1)
-    result: dict[str, Any] = {"status": "done", "reason": ""}
-    try:
-        yield result
-    except BaseException as error:
-        result |= {"status": "failed" if isinstance(error, Exception) else "interrupted", "reason": str(error)}
-        raise
-    finally:
-        if "theta_sha256" not in result:
-            result |= directory.report_earlier_result()
-        # Ignore write errors such as a full disk, because the results themselves are saved already.
-        with suppress(RequestError):
-            directory.finish({}, result)
-
-
-def invite_ranks(leader: Leader, launch: Launch, base: Path, has_rank: bool = True) -> None:
+def invite_ranks(leader: Leader, launch: Launch, base: Path) -> None:
     """Let the ranks find the leader, which must hold the run directory by now. Start its own rank, or its hosts."""
     group = launch.group or Group()
     run = launch.run
     for name in (KEY_FILE, _RENDEZVOUS_FILE):
         leader.stack.callback(_delete, run / name)
     _delete(run / _FAILURE_FILE)
-    write_run_key(leader, run)
+    if leader.key:
+        # `--server @FILE` and the other ranks look for the key beside the server's address.
+        with wrap_disk_errors(run):
+            write_key(run / KEY_FILE, leader.key, replace=True)
     if launch.group:
         with wrap_disk_errors(run):
             write_text(run / _LAUNCH_FILE, group.launch_id)
     if launch.hosts:
-        start_hosts(leader, launch.hosts, run / LOGS_FOLDER, base, launch.processes, launch.restarts, launch.program)
-    elif has_rank:
+        start_hosts(leader, launch.hosts, run / LOGS_FOLDER, base, launch.processes, launch.restarts, launch.command)
+    else:
         addresses = leader.listen_for_ranks(_port(group.rendezvous))
         with wrap_disk_errors(run):
             write_text(run / _RENDEZVOUS_FILE, "\n".join(addresses))
@@ -215,14 +198,7 @@ def check_without_shared_disk(job: Job, run: Path) -> None:
         )
 
 
-def write_run_key(leader: Leader, run: Path) -> None:
-    """Write the key beside the server's address, where `--server @FILE` and the other ranks find it."""
-    if leader.key:
-        with wrap_disk_errors(run):
-            write_key(run / KEY_FILE, leader.key, replace=True)
-
-
-def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) -> None:
+def follow(launch: Launch, agreed_key: str, base: Path, is_done: Callable[[], bool]) -> None:
     """Run a rank other than rank 0 until the run is over. `is_done` says whether the directory has this job's result.
 
     Raises:
@@ -233,7 +209,6 @@ def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) ->
     group = launch.group or Group()
     run = launch.run
     started = time.monotonic()
-    agreed_key = launch.key(job)
     old = {name: read_text(run / name) for name in (_FAILURE_FILE, RESULT_FILE)}
     with wrap_disk_errors(run):
         check_usable(run)
@@ -258,9 +233,8 @@ def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) ->
             raise JobFailed(f"rank 0 has failed: {failure}")
         if read_text(run / RESULT_FILE) != old[RESULT_FILE]:
             return result_entry(run, "status") in ("done", "stopped")
-        # For a script, trust an old result only after the grace period: a finished script is run again, and may find
-        # that its data has changed.
-        return (is_late or not job.is_script) and result_entry(run, "status") == "done" and is_done()
+        # For a program, trust an old result only after the grace period, because a finished program is run again.
+        return (is_late or launch.command is None) and result_entry(run, "status") == "done" and is_done()
 
     with launch.new_rank(locate, base, group.world_size) as rank:
         while not wait_until(lambda: rank.is_over, rank.check, _POLL_INTERVAL_S):

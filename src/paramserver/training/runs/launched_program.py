@@ -1,4 +1,4 @@
-"""`paramserver launch --program`: the servers, and one process for each rank of a program that pulls and pushes.
+"""`paramserver launch` with a program: the servers, and one process for each rank of a program that pulls and pushes.
 
 The program creates its job itself. Each version of the program has its own state directory, so the server has one job.
 """
@@ -8,35 +8,33 @@ from __future__ import annotations
 import json
 import logging
 import shutil
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from paramserver.client.connection.client import FINAL_STATES
-from paramserver.client.project import with_project
 from paramserver.launch.local.processes import START_TIMEOUT_S, wait_until
+from paramserver.launch.ranks.command import Command
 from paramserver.launch.ranks.leader import Leader
-from paramserver.launch.ranks.program import Program
 from paramserver.launch.ranks.rank import SERVERS_FOLDER
 from paramserver.launch.ranks.roles import Exit
+from paramserver.models.files.saved_files import THETA_FILE
 from paramserver.server.engine.placement.ranks import is_blocked
 from paramserver.server.resize import check_parts, resize
 from paramserver.server.storage.run_state import repair_state
 from paramserver.snapshots.files import stored_jobs
 from paramserver.system.new_files import make_private
-from paramserver.tabular.saved_model import JOB_FILE, THETA_FILE
 from paramserver.training.client import RunClient
-from paramserver.training.directory.files import job_text, read_text, wrap_disk_errors
+from paramserver.training.directory.files import read_text, wrap_disk_errors
 from paramserver.training.directory.modified_files import modified_since
 from paramserver.training.directory.program_versions import ProgramVersion, delete_old_versions, versions_in
-from paramserver.training.directory.run_directory import RunDirectory
-from paramserver.training.directory.run_origin import RunIdentity
+from paramserver.training.directory.run_directory import RunDirectory, read_command
 from paramserver.training.progress.program import ProgressLog
-from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run, plan_servers, record_attempt
+from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run, plan_servers
 from paramserver.training.runs.program_copy import ProgramCopy
 from paramserver.training.runs.program_result import UNFINISHED, export_from_server, export_from_snapshot
-from paramserver.wire.errors import JobFailed, ParamserverError, RequestError, ScriptFailed
+from paramserver.wire.errors import JobFailed, ParamserverError, ProgramFailed, RequestError
 from paramserver.wire.job.file_names import list_names
 from paramserver.wire.job.identity import differences
 from paramserver.wire.job.methods import load_nothing
@@ -56,11 +54,10 @@ _STOP_TIMEOUT_S = 1.0
 _MAX_NAMED_FILES = 5
 
 
-def launch_program(launch: Launch, command: Job, on_start: Callable[[], None], diverged_ok: bool = False) -> None:
+def launch_program(launch: Launch, command: Command, on_start: Callable[[], None], diverged_ok: bool = False) -> None:
     """Run a program until all its processes have ended, or continue its run, and write θ to the run directory.
 
     Args:
-        command: the file and its arguments, from `script_job`.
         on_start: called once the server runs.
         diverged_ok: continue a run whose θ has exploded.
 
@@ -69,27 +66,24 @@ def launch_program(launch: Launch, command: Job, on_start: Callable[[], None], d
             exploded.
         JobFailed: if a process or the job has failed.
     """
-    if not launch.world_size:
-        raise RequestError("--program must know the number of ranks: set WORLD_SIZE")
-    processes = launch.processes or 1
-    program = Program(with_project(command) if launch.hosts else command, processes, launch.world_size * processes)
-    launch = launch._replace(processes=processes, program=program)
+    launch = launch._replace(processes=command.processes, command=command.with_archive() if launch.hosts else command)
+    # The key must not depend on the code, so that a rank with other code can connect, and the error can say so.
+    key = launch.key(json.dumps([command.file, command.module, command.arguments, command.threads]))
     if launch.group and launch.group.rank:
-        follow(launch, command, command.folder, lambda: read_text(launch.run / JOB_FILE) == job_text(command))
+        follow(launch, key, command.folder, lambda: _was_last_launched(command, launch.run))
         return
-    with ExitStack() as directory_stack, lead_run(launch, command, command.folder) as leader, ExitStack() as stack:
+    with ExitStack() as directory_stack, lead_run(launch, key, command.folder) as leader, ExitStack() as stack:
         directory = directory_stack.enter_context(RunDirectory(launch.run))
-        before = {name: values[0] for name, values in directory.identity.objects.items() if values}
-        directory.identity = RunIdentity({}, {name: [value] for name, value in program.identity.items()}, {})
-        result = stack.enter_context(record_attempt(directory, command))
-        version = ProgramVersion(launch.run, program.id)
+        earlier = read_command(launch.run)
+        result = stack.enter_context(_record_attempt(directory, command))
+        version = ProgramVersion(launch.run, command.id)
         with wrap_disk_errors(launch.run):
             make_private(version.folder)
             repair_state(version.state)
         if version.can_continue:
             _warn_of_modified_files(version, command)
-        elif before and before != program.identity:
-            _announce_new_run(launch.run, differences(before, program.identity))
+        elif earlier is not None and earlier.id != command.id:
+            _announce_new_run(launch.run, differences(earlier.identity, command.identity))
         _start_servers(launch, leader, version, command.folder)
         on_start()
         client = stack.enter_context(RunClient(leader.address, START_TIMEOUT_S, leader.check))
@@ -100,6 +94,29 @@ def launch_program(launch: Launch, command: Job, on_start: Callable[[], None], d
         code = "".join(read_text(command.folder / name) for name in command.versions)
         stack.callback(delete_old_versions, version, code)
         _run_and_export(launch, leader, client, copy, version, result)
+
+
+def _was_last_launched(command: Command, run: Path) -> bool:
+    last = read_command(run)
+    return last is not None and last.id == command.id
+
+
+@contextmanager
+def _record_attempt(directory: RunDirectory, command: Command) -> Iterator[dict[str, Any]]:
+    """Record the start of an attempt, and how it ends. Yield the entries of its result."""
+    directory.begin_program(command)
+    result: dict[str, Any] = {"status": "done", "reason": ""}
+    try:
+        yield result
+    except BaseException as error:
+        result |= {"status": "failed" if isinstance(error, Exception) else "interrupted", "reason": str(error)}
+        raise
+    finally:
+        if "theta_sha256" not in result:
+            result |= directory.report_earlier_result()
+        # Ignore write errors such as a full disk, because the results themselves are saved already.
+        with suppress(RequestError):
+            directory.finish({}, result)
 
 
 def _start_servers(launch: Launch, leader: Leader, version: ProgramVersion, base: Path) -> None:
@@ -126,12 +143,12 @@ def _run_and_export(
     result: dict[str, Any],
 ) -> None:
     """Run the program's processes, and add the entries of its θ to `result`, even if they are interrupted."""
-    assert launch.program is not None
+    assert launch.command is not None
     last_run_at = version.last_run_at
     saved_steps = version.saved_steps
     leader.open_for_program()
     try:
-        _wait_for_exits(leader, client, copy, launch.program, version)
+        _wait_for_exits(leader, client, copy, launch.command, version)
         version.note_running()
         copy.finish()
         result |= export_from_server(client, version)
@@ -152,9 +169,9 @@ def _run_and_export(
         log.warning("%s; the same command continues it", UNFINISHED)
 
 
-def _warn_of_modified_files(version: ProgramVersion, command: Job) -> None:
+def _warn_of_modified_files(version: ProgramVersion, command: Command) -> None:
     # The code is known to be the same, even if an edit was undone.
-    code = {command.task.use, *command.versions}
+    code = {command.file, *command.versions}
     if names := [name for name in modified_since(command.folder, version.last_run_at) if name not in code]:
         log.warning(
             "modified since this program last ran: %s. The run keeps its saved θ; to train from the beginning, add "
@@ -216,11 +233,11 @@ def _continue_earlier_job(client: RunClient, diverged_ok: bool) -> None:
 
 
 def _wait_for_exits(
-    leader: Leader, client: RunClient, copy: ProgramCopy, program: Program, version: ProgramVersion
+    leader: Leader, client: RunClient, copy: ProgramCopy, command: Command, version: ProgramVersion
 ) -> None:
     exits: dict[int, Exit] = {}
     progress = ProgressLog(client)
-    while len(exits) < program.workers:
+    while len(exits) < command.workers:
         version.note_running()
         wait_until(lambda: False, leader.check, _POLL_INTERVAL_S)
         if not leader.roster.is_open:
@@ -231,7 +248,7 @@ def _wait_for_exits(
         if (status := progress.poll()) is not None:
             copy.update(status)
         for rank, member in leader.roster.members().items():
-            if member.program != program.id:
+            if member.program != command.id:
                 raise RequestError(
                     f"task {rank} of the launcher differs from task 0 in its code, arguments or options: "
                     "start all tasks with the same command and code"
@@ -239,7 +256,7 @@ def _wait_for_exits(
         exits |= leader.roster.exits()
         for ended in exits.values():
             if ended.status:
-                raise ScriptFailed(ended.report, ended.status)
+                raise ProgramFailed(ended.report, ended.status)
         if exits:
             _check_can_finish(client, sorted(exits))
 

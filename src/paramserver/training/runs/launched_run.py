@@ -8,6 +8,7 @@ from functools import cache, partial
 from pathlib import Path
 
 from paramserver.client.progress.terminal import Progress
+from paramserver.client.project import with_project
 from paramserver.launch.local.processes import START_TIMEOUT_S
 from paramserver.launch.ranks.rank import SERVERS_FOLDER
 from paramserver.models.loading.access import Access
@@ -43,13 +44,14 @@ def launch_job(
         JobFailed: if training failed.
     """
     _check_launchable(job, launch)
+    key = launch.key(job.model_copy(update={"versions": {}, "project": ""}).to_json())
     if launch.group and launch.group.rank:
         # Fill in the defaults lazily: it loads the model, which costs time and memory and is rarely needed here.
         completed_job = cache(partial(complete, job, Access.unrestricted(base)))
-        follow(launch, job, base, lambda: is_finished(launch.run, completed_job()))
+        follow(launch, key, base, lambda: is_finished(launch.run, completed_job()))
         return None
     arguments = Arguments.of_job(job, base)
-    with ExitStack() as directory_stack, lead_run(launch, job, base) as leader:
+    with ExitStack() as directory_stack, lead_run(launch, key, base) as leader:
         directory = directory_stack.enter_context(open_run(launch.run, arguments, launch.name))
         result = finished_result(directory, arguments)
         if result is None or launch.group:
@@ -64,7 +66,10 @@ def launch_job(
         plan_servers(leader, launch)
         job = with_partitions(with_versions(job, access), leader.partitions).in_folder(base)
         attempt_class = TrainingAttempt if leader.shares_disk else ServerAttempt
-        with attempt_class(launch.with_files(job), directory, access) as attempt, attempt.naming_full_disk():
+        if launch.hosts or launch.is_open:
+            # Machines without the project's files may take part.
+            job = with_project(job)
+        with attempt_class(job, directory, access) as attempt, attempt.naming_full_disk():
             _prepare(attempt, launch.run)
             leader.start(has_state=job.server.durability != "none")
             on_start()

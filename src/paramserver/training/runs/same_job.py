@@ -12,25 +12,23 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
-from itertools import chain, count
 from pathlib import Path
 from typing import Any, Literal
 
+from paramserver.models.files.saved_files import stored_command
 from paramserver.models.loading.file_versions import with_versions
-from paramserver.training.directory.files import result_entry, runs_of
+from paramserver.training.directory.files import in_this_format, numbered_folders, result_entry, runs_of
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import RunIdentity, read_origin
 from paramserver.training.directory.start_run import NO_SNAPSHOT, start_versions
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.settings.arguments import Arguments, is_code
-from paramserver.wire.errors import RequestError, StateError
+from paramserver.wire.errors import RequestError
 from paramserver.wire.job.identity import FILE_PREFIX, differences, why_cannot_continue
 from paramserver.wire.job.length import has_more_time
 from paramserver.wire.job.schema import KEYS, Job
 from paramserver.wire.job.setting import LENGTH
-from paramserver.wire.logs import warn_once
-from paramserver.wire.versions import check_folder
 
 log = logging.getLogger(__name__)
 
@@ -53,8 +51,8 @@ def open_run(
         yield None
         return
     with RunDirectory(run) as directory:
-        if directory.has_script:
-            raise RequestError(f"{directory.path} has the run of a script or a program: choose another directory")
+        if directory.has_program:
+            raise RequestError(f"{directory.path} has the run of a program: choose another directory")
         if directory.origin is not None:
             before = directory.origin.identity
             if not directory.has_work:
@@ -87,7 +85,7 @@ def finished_result(directory: RunDirectory | None, arguments: Arguments) -> Res
 
 def unfinished_run(job: Job, name: str = "", **settings: Any) -> Path | None:
     """Return the newest unfinished run of a job in `runs/` that no process uses; None if there is none."""
-    unfinished = _in_this_format(path for path in runs_of(job) if not RunDirectory.is_done(path))
+    unfinished = in_this_format(path for path in runs_of(job) if not RunDirectory.is_done(path))
     free = (path for path in unfinished if not RunDirectory.is_in_use(path))
     return _find_matching_run(free, job, name, **settings)
 
@@ -96,6 +94,8 @@ def numbered_run(first: Path, job: Job, name: str) -> Path:
     """Return the directory among `numbered_folders` that has the run of a job, or else the first without a run."""
     runs: list[Path] = []
     for path in numbered_folders(first):
+        if stored_command(path) is not None:
+            continue
         try:
             read_origin(path)
         except (OSError, ValueError):
@@ -103,22 +103,6 @@ def numbered_run(first: Path, job: Job, name: str) -> Path:
             break
         runs.append(path)
     return _find_matching_run(reversed(runs), job, name) or path
-
-
-def numbered_folders(first: Path) -> Iterator[Path]:
-    """Yield `first`, `first-2`, … without end, except for directories of another format."""
-    return _in_this_format(chain([first], (first.with_name(f"{first.name}-{number}") for number in count(2))))
-
-
-def _in_this_format(paths: Iterable[Path]) -> Iterator[Path]:
-    """Leave out the directories of another format. The user has not named them, so they must not prevent training."""
-    for path in paths:
-        try:
-            check_folder(path)
-        except StateError:
-            warn_once(log, f"{path} is not continued, because another version of paramserver wrote it")
-        else:
-            yield path
 
 
 def _find_matching_run(paths: Iterable[Path], job: Job, name: str, **settings: Any) -> Path | None:

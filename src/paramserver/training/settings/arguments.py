@@ -15,15 +15,17 @@ from typing import Any, Self
 import numpy as np
 
 from paramserver.models.built_in import BUILT_IN
+from paramserver.models.data_profile import DataProfile
 from paramserver.models.examples import Examples
+from paramserver.models.files.saved_files import write_theta
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
-from paramserver.tabular.readers.data_profile import DataProfile, count_row_values
+from paramserver.tabular.readers.data_profile import count_row_values
 from paramserver.tabular.readers.formats import column_choice
 from paramserver.tabular.readers.memory import open_table, write_table
-from paramserver.tabular.saved_model import SavedModel, read_theta, write_theta
+from paramserver.tabular.saved_model import SavedModel, read_theta
 from paramserver.tabular.source import Source
 from paramserver.tabular.warm_start import START_FILE
 from paramserver.training.directory.files import DATA_FOLDER
@@ -365,7 +367,7 @@ class Arguments:
         if key == "optimizer" and type(value) in (list, tuple):
             raise JobError(
                 f"{len(value)} optimizers are given, but the server has one: give its name, such as optimizer='adamw'; "
-                "for a GAN, write your own loop with ps.connect or paramserver.torch.join"
+                "for a GAN, use PyTorch's DistributedDataParallel"
             )
         if key == "optimizer" and not isinstance(value, str | Mapping | None):
             raise JobError(

@@ -21,11 +21,12 @@ from typing import Any
 from pydantic import ValidationError
 
 from paramserver.models.built_in import BUILT_IN
+from paramserver.models.data_profile import DataProfile
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.tabular import solvers, step_sizes
-from paramserver.tabular.readers.data_profile import DataProfile, read_profile
+from paramserver.tabular.readers.data_profile import read_profile
 from paramserver.tabular.recipes import DENSE_MODELS
 from paramserver.tabular.solvers import BATCH_SIZE, positive_or_zero
 from paramserver.wire.errors import JobError

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.tabular.saved_model import JOB_FILE
+from paramserver.models.files.saved_files import JOB_FILE
 from paramserver.wire.errors import JobError, RequestError
 from paramserver.wire.job.privacy import SCORES_PRIVATE_ROWS
 

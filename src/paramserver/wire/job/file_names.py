@@ -9,10 +9,6 @@ from collections.abc import Sequence
 MAX_PROJECT_BYTES = 10**8
 MAX_PROJECT_FILES = 10_000
 
-#: The folders of a run directory that hold the files that scripts have returned, and the link to the latest one.
-RETURNED_FOLDER = re.compile(r"files-[0-9a-f]{6}-[0-9a-f]{8}")
-LATEST_FILES_LINK = "files"
-
 #: The start of an absolute path on Windows. `m:Net` is a class in the module `m`.
 _DRIVE = re.compile(r"[A-Za-z]:[/\\]")
 

@@ -28,8 +28,13 @@ def check_job_name(name: str) -> None:
 
 
 def default_name(job: Job) -> str:
-    """Return the name of a job's model, or of its script."""
-    name = "".join(filter(str.isprintable, job.task.use.rpartition(":")[2]))
+    """Return the name of a job's model."""
+    return as_job_name(job.task.use.rpartition(":")[2])
+
+
+def as_job_name(text: str) -> str:
+    """Return as much of a text as `check_job_name` accepts."""
+    name = "".join(filter(str.isprintable, text))
     return name[:MAX_JOB_NAME_CHARS].strip(" -") or "job"
 
 

@@ -16,7 +16,7 @@ from paramserver.wire.job.section import Section
 #: `task.use` and `data.source` of a program's job.
 PROGRAM = "program"
 
-#: The values that every program's job has. A script's job has the same `batch_size` and `balance`.
+#: The values that every program's job has.
 FIXED_SETTINGS: Mapping[str, Mapping[str, Any]] = {
     "task": {"use": PROGRAM},
     "data": {"source": PROGRAM, "batch_size": 0},

@@ -71,7 +71,7 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
             return f"unknown key {key!r}: {use_example('train.aggregate', OPTIONS_OF_EXAMPLES[path[-1]])}"
         case "extra_forbidden":
             # Do not suggest the keys that the client fills in.
-            filled_in = "project", "script", "program", "online"
+            filled_in = "project", "program", "online"
             allowed = [name for name in _keys_at(path[:-1], job) if name not in filled_in]
             if path[:2] == ["optimizer", "groups"]:
                 # The input is the whole group, which also has the options of its optimizer.

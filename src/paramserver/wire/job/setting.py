@@ -43,7 +43,6 @@ class Kind(Flag):
     #: A job with a PyTorch module or a JAX function that gets its data unchanged, such as tensors.
     MODULE = auto()
     PROGRAM = auto()
-    SCRIPT = auto()
     #: Differential privacy.
     PRIVATE = auto()
     LBFGS = auto()
@@ -64,7 +63,7 @@ class Reader(Enum):
 
 
 RESULT, LENGTH, OPERATION = Changes
-MODEL, MODULE, PROGRAM, SCRIPT, PRIVATE, LBFGS, ONLINE = Kind
+MODEL, MODULE, PROGRAM, PRIVATE, LBFGS, ONLINE = Kind
 SERVER, WORKER, EVERY_WORKER = Reader
 
 #: Job files and `train`.
@@ -80,7 +79,6 @@ _DEFAULT_REASONS = {
     MODULE: "is for tabular data, but this model gets its data unchanged: leave it out, and preprocess the data "
     "first or in a Dataset",
     PROGRAM: "needs a model or data, but here your program computes the gradients: do this in your loop",
-    SCRIPT: "does not apply to a script, which has its own loop: leave it out",
     PRIVATE: "a private job does not support it",
     LBFGS: "lbfgs needs the exact loss and gradient of all rows, and stops by itself",
     ONLINE: "the model takes these steps itself",

@@ -16,7 +16,7 @@ from paramserver.wire.security.keys import lacks_key, use_key_beside
 DEFAULT_PORT = 50051
 DEFAULT_SERVER = f"127.0.0.1:{DEFAULT_PORT}"
 
-#: Replaces `DEFAULT_SERVER` for commands that need a server. A script that calls `join` also reads it.
+#: Replaces `DEFAULT_SERVER` for commands that need a server. `ps.connect` also reads it.
 SERVER_VARIABLE = "PARAMSERVER_SERVER"
 
 _HOST_PORT = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+(%[\w.\-]+)?\]|[A-Za-z0-9_.\-]+):(?P<port>[0-9]+)")

@@ -211,12 +211,12 @@ class MemorySocket:
         finalize(self, connected.close)
 
     @classmethod
-    def connect(cls, secret: bytes, scope: str = "") -> MemorySocket | None:
+    def connect(cls, secret: bytes) -> MemorySocket | None:
         """Connect to a `MemoryOffer`; None if it is on another machine, in another container or not this user's."""
         with contextlib.suppress(OSError):
             if AVAILABLE and secret:
                 memory_socket = cls(memory_files.new_socket())
-                memory_socket._socket.connect(_address(secret, scope))
+                memory_socket._socket.connect(_address(secret))
                 if memory_files.is_same_user(memory_socket._socket):
                     memory_socket._socket.send(secret)
                     return memory_socket
@@ -251,20 +251,16 @@ class MemorySocket:
 
 
 class MemoryOffer:
-    """Listens for the one process that is told `secret`, which is empty if memory cannot be shared.
+    """Listens for the one process that is told `secret`, which is empty if memory cannot be shared."""
 
-    Args:
-        scope: a text that both processes know. A third one then cannot use the secret in another conversation.
-    """
-
-    def __init__(self, scope: str = "") -> None:
+    def __init__(self) -> None:
         self.secret = b""
         with contextlib.suppress(OSError):
             if AVAILABLE:
                 self._listener = memory_files.new_socket()
                 finalize(self, self._listener.close)
                 secret = os.urandom(32)
-                self._listener.bind(_address(secret, scope))
+                self._listener.bind(_address(secret))
                 self._listener.listen(memory_files.BACKLOG)
                 self.secret = secret
 
@@ -281,6 +277,6 @@ class MemoryOffer:
         return None
 
 
-def _address(secret: bytes, scope: str) -> str:
+def _address(secret: bytes) -> str:
     """Return an abstract address. Everybody can list these, but a peer cannot choose one without knowing its secret."""
-    return "\0paramserver-" + hmac.new(secret, scope.encode(), hashlib.sha256).hexdigest()
+    return "\0paramserver-" + hmac.new(secret, b"", hashlib.sha256).hexdigest()

@@ -13,7 +13,7 @@ MACHINE = socket.gethostname()[-1]
 def tell(*words):
     if TRIAL:
         with Path(TRIAL, "events").open("a", encoding="utf-8") as file:
-            file.write(" ".join(map(str, [time.time(), MACHINE, os.getpid(), *words])) + "\n")
+            file.write(" ".join(map(str, [time.time(), MACHINE, *words])) + "\n")
 
 
 def pause(name):

@@ -1,1 +1,0 @@
-"""The running job of a PyTorch script. It carries out the decisions of `server.script_engine`, and holds no θ."""

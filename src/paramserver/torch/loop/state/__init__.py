@@ -1,1 +1,0 @@
-"""What a process needs to continue a run: the objects of `join`, and the position."""

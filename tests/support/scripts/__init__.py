@@ -1,1 +1,0 @@
-"""Training scripts with PyTorch, and the code that runs and observes them."""
