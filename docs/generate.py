@@ -298,7 +298,7 @@ def _defaults() -> str:
     """Return the record of defaults with today's keys. A recorded value stays, so that a test notices a change."""
     recorded = json.loads(DEFAULTS.read_text(encoding="utf-8"))
     current = _job("mlp", is_private=True).model_dump(
-        mode="json", exclude={"task", "versions", "project", "script", "program", "online"}
+        mode="json", exclude={"task", "versions", "project", "program", "online"}
     )
     merged = {
         section: {key: recorded.get(section, {}).get(key, value) for key, value in values.items()}

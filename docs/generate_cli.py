@@ -15,8 +15,8 @@ CLI_PAGE = Path(__file__).resolve().parent / "cli.md"
 _MARK = "<!-- commands -->\n"
 
 #: A later release may change or remove these commands, and these options of the others. See docs/stability.md.
-PROVISIONAL_COMMANDS = {"demo", "plan", "check", "dashboard", "logs", "backup", "restore"}
-PROVISIONAL_OPTIONS = {"launch": ["--shards", "--continue-from", "--hang-limit", "--servers"], "train": ["--dashboard"]}
+PROVISIONAL_COMMANDS = {"demo", "plan", "dashboard", "logs", "backup", "restore"}
+PROVISIONAL_OPTIONS = {"launch": ["--servers"], "train": ["--dashboard"]}
 
 
 def cli_page() -> str:

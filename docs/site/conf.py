@@ -41,9 +41,7 @@ napoleon_use_param = False
 toc_object_entries_show_parents = "hide"
 
 #: Users do not call the constructors of these classes, so their arguments are not shown.
-_WITHOUT_SIGNATURE = (
-    "Batch Comparison Connection Job Model Moment Plan Privacy Result TrainedModel torch.Run torch.Step"
-)
+_WITHOUT_SIGNATURE = "Batch Comparison Connection Job Model Moment Plan Privacy Result TrainedModel torch.Run"
 
 
 class Public(SphinxDirective):
