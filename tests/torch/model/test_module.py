@@ -149,14 +149,14 @@ def test_pytorch_objects_that_the_server_cannot_use_are_refused_with_the_call_th
     optimizer = torch.optim.SGD(module.parameters(), 0.1)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
     for settings in ({"optimizer": optimizer}, {"optimizer": ([optimizer], [scheduler])}, {"scheduler": scheduler}):
-        with pytest.raises(ps.RequestError, match=r"is an object of PyTorch.*paramserver\.torch\.join\(module"):
+        with pytest.raises(ps.RequestError, match=r"is an object of PyTorch.*DistributedDataParallel"):
             ps.train(module, (IMAGES, LABELS), loss=LOSS, **settings)
     with pytest.raises(ps.RequestError, match="needs its loss"):
         ps.train(module, (IMAGES, LABELS))
     with pytest.raises(ps.ModelError, match=r"cannot get the model and its data.*'net\.py:network'"):
         ps.train(module, (IMAGES, LABELS), loss=LOSS, server="127.0.0.1:1")
     data = [*zip(IMAGES, LABELS, strict=True)]
-    with pytest.raises(ps.DataError, match=r"has a RandomSampler.*paramserver\.torch\.join"):
+    with pytest.raises(ps.DataError, match=r"has a RandomSampler.*paramserver\.torch\.connect"):
         ps.train(module, DataLoader(data, 20, sampler=RandomSampler(data, True, 999)), loss=LOSS)
     some = DataLoader(data, 20, sampler=SubsetRandomSampler(range(100)))
     assert ps.train(module, some, loss=LOSS, epochs=1, workers=0).steps == 5
