@@ -367,7 +367,7 @@ class Arguments:
         if key == "optimizer" and type(value) in (list, tuple):
             raise JobError(
                 f"{len(value)} optimizers are given, but the server has one: give its name, such as optimizer='adamw'; "
-                "for a GAN, use PyTorch's DistributedDataParallel"
+                "for a GAN, write your own loop with ps.connect, as examples/gan.py does"
             )
         if key == "optimizer" and not isinstance(value, str | Mapping | None):
             raise JobError(
