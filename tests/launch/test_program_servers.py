@@ -8,12 +8,16 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
 
 import paramserver as ps
+from paramserver.client.connection.status import Status
 from paramserver.snapshots.files import newest_snapshots
+from paramserver.training.runs.launched_program import _continue_earlier_job
+from paramserver.v1 import paramserver_pb2 as pb
 from tests.support.processes.cluster import DEADLINE_S, has_ended, subprocess_env, until
 from tests.support.workloads.launched_regression import held_processes
 from tests.support.workloads.launched_table import PROGRAM, RANKS, STEPS, last_lines, plain_loop, saved_theta
@@ -101,6 +105,12 @@ def test_killed_ranks_and_servers_change_no_bit(launches: Launches, options: str
         launches.release(step)
     launches.finish(servers=2)
     assert not [*(launches.folder / "tmp").iterdir()]
+
+
+def test_a_finished_run_has_ended_even_while_its_servers_check_the_result(caplog: pytest.LogCaptureFixture) -> None:
+    status = pb.StatusResponse(state=pb.JOB_STATE_TRAIN, cause=pb.CAUSE_STEPS, reason="complete", version=STEPS)
+    _continue_earlier_job(Mock(status=lambda: Status(status)), diverged_ok=False)
+    assert "this run has already ended (complete)" in caplog.text
 
 
 @pytest.mark.ci

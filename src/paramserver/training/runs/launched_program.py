@@ -213,7 +213,8 @@ def _continue_earlier_job(client: RunClient, diverged_ok: bool) -> None:
     """Resume a job that has failed or was stopped from outside, and say whether an earlier job continues."""
     status = client.status()
     is_resumed = status.state == "failed" or (status.state == "stopped" and status.cause != "program")
-    is_continued = is_resumed or status.state not in FINAL_STATES
+    # A job that is done has its cause at once, but its state is "train" until all servers have checked the result.
+    is_continued = is_resumed or (status.state not in FINAL_STATES and not status.cause)
     # The ranks cannot check this: they pass `finished_ok`, so that one that is killed can always return.
     if status.has_exploded and not diverged_ok and is_continued:
         raise RequestError(
