@@ -86,7 +86,7 @@ def _common_version(directories: Sequence[StateDirectory], newest: Snapshot | No
     ranges_by_server = [
         [(reach.version, reach.last) for reach in directory.restorable_ranges()] for directory in directories
     ]
-    # The first server writes last, so parameters count as saved only once it has them.
+    # The first server saves last, so parameters count as saved only once it has them.
     if not ranges_by_server[0] and (newest is not None or not any(ranges_by_server)):
         return None
     if newest is not None and newest.job.optimizer.uses_line_search:

@@ -13,6 +13,8 @@ from benchmarks import ddp, many_ranks, rounds
 from benchmarks.deep_fm import beyond_memory
 from benchmarks.kvstore.__main__ import measure
 from benchmarks.kvstore.plan import Comparison, Load, Setup
+from benchmarks.large_data.large_table import load, phases
+from benchmarks.large_data.large_table.servers import ROOT
 from benchmarks.machines import Unavailable
 from benchmarks.plain_loop.__main__ import COMPARISONS, compare, step_s
 
@@ -83,3 +85,9 @@ def test_the_deep_click_model_is_measured_on_its_files(capsys: pytest.CaptureFix
     found = json.loads(capsys.readouterr().out)
     assert found["predictions"] == beyond_memory.ROWS_PER_FILE
     assert found["metrics"]["test_auc"] > 0.7
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads the memory of processes from /proc")
+def test_every_phase_of_a_large_table_is_measured() -> None:
+    results = phases.measure(ROOT, load.Load(200, "wide", "skewed"), phases.PHASES, limit_shares=None)
+    assert {name: figures.get("failed") for name, figures in results.items()} == dict.fromkeys(phases.PHASES)

@@ -53,7 +53,7 @@ def select_saved(saved: Frozen, place: Place, seed: int, selection: pb.Selection
     tables = {}
     for name, contents in saved.tables.items():
         keys = _keys_on(place, selection, name)
-        rows = look_up_rows(seed, name, contents.table, contents.as_rows(), keys)
+        rows = look_up_rows(seed, name, contents.table, contents.stored_rows(keys), keys)
         tables[name] = Contents(contents.table, keys, rows, {}, None)
     return Frozen(saved.version, saved.theta if selection.dense else saved.theta[:0], tables)
 

@@ -19,16 +19,18 @@ LEASE_S = 4
 #: Every θ counts as large, and its copy waits while the file `hold` exists.
 SLOW_COPY = """
 import os, time
-from paramserver.server.partition.store import Store
 from paramserver.server.storage import snapshot
 
-def copy_tables(*arguments, real=Store.copy_tables, **keywords):
-    while os.path.exists("hold"):
-        open(f"copying-{os.getpid()}", "w").close()
-        time.sleep(0.01)
-    return real(*arguments, **keywords)
+def start_copy(theta, copy, real=snapshot._start_copy):
+    def slow_copy():
+        while os.path.exists("hold"):
+            open(f"copying-{os.getpid()}", "w").close()
+            time.sleep(0.01)
+        return copy()
 
-Store.copy_tables = copy_tables
+    return real(theta, slow_copy)
+
+snapshot._start_copy = start_copy
 snapshot.is_large = lambda _: True
 """
 

@@ -17,7 +17,8 @@ import pytest
 from scipy import sparse
 
 import paramserver as ps
-from paramserver.server.partition.embeddings import memory
+from paramserver.server.partition.embeddings import memory, undo_log
+from paramserver.server.partition.embeddings.copy_on_write import CopyOnWriteView
 from paramserver.server.partition.store import Store
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.system.file_writer import ScratchFile
@@ -52,19 +53,30 @@ def expected() -> ps.Result:
     return train()
 
 
-def test_the_best_tables_lie_on_disk_and_are_stored_once(
+def test_the_best_theta_lies_on_disk_and_its_tables_are_stored_once(
     expected: ps.Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     treat_all_as_large(monkeypatch)
+    monkeypatch.setattr(undo_log, "MIN_RUN_BYTES", 1)
     keep_best, on_disk = Store.keep_best, list[bool]()
+    store_run, runs = undo_log.UndoFile.store, list[object]()
 
     def record(store: Store, *arguments: Any) -> None:
         keep_best(store, *arguments)
         assert store.best is not None
-        on_disk.extend(map(is_mapped, (store.best.theta, store.best.tables["v"].rows)))
+        on_disk.append(is_mapped(store.best.theta))
+        assert all(isinstance(table, CopyOnWriteView) for table in store.best.tables.values())
+
+    def record_run(file: undo_log.UndoFile, values: Any) -> Any:
+        stored = store_run(file, values)
+        runs.append(stored)
+        on_disk.append(is_mapped(file.view(stored)))
+        return stored
 
     monkeypatch.setattr(Store, "keep_best", record)
+    monkeypatch.setattr(undo_log.UndoFile, "store", record_run)
     assert train(run=tmp_path).theta_sha256 == expected.theta_sha256
+    assert runs
     assert {*on_disk} == {True}
     with np.load(tmp_path / "theta.npz") as dense:
         assert [*dense] == ["b", "memory", "column_memory"]
@@ -89,10 +101,12 @@ def test_on_a_full_disk_the_best_tables_stay_in_memory(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     treat_all_as_large(monkeypatch)
+    monkeypatch.setattr(undo_log, "MIN_RUN_BYTES", 1)
     monkeypatch.setattr(ScratchFile, "_create", fail)
     with caplog.at_level(logging.WARNING):
         assert train(run=tmp_path).theta_sha256 == expected.theta_sha256
     assert "No space left on device; it is kept in memory instead" in caplog.text
+    assert "No space left on device; they are kept in memory instead" in caplog.text
 
 
 def test_a_job_that_runs_out_of_memory_is_saved_and_continues_with_the_same_bits(
@@ -100,7 +114,7 @@ def test_a_job_that_runs_out_of_memory_is_saved_and_continues_with_the_same_bits
 ) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(memory, "CHECK_EVERY_BYTES", 1)
-        patch.setattr(memory, "available_bytes", lambda: memory.RESERVE_BYTES + 500_000)
+        patch.setattr(memory, "available_bytes", lambda: memory.RESERVE_BYTES + 180_000)
         with pytest.raises(ps.JobFailed, match=r"about to run out of memory.*more servers.*table_max_rows"):
             train(run=tmp_path)
     steps = json.loads((tmp_path / "result.json").read_bytes())["steps"]
@@ -127,7 +141,7 @@ def test_a_job_that_outgrows_a_follower_continues_on_more_servers(
     expected = ps.train("factorization_machine", "rows.svm", workers=0, **settings)
     shortage = (
         "from paramserver.server.partition.embeddings import memory; memory.CHECK_EVERY_BYTES = 1; "
-        "memory.available_bytes = lambda: memory.RESERVE_BYTES + 250_000"
+        "memory.available_bytes = lambda: memory.RESERVE_BYTES + 90_000"
     )
     follower = changed_server(cluster, shortage, "--partition=1/2", "--state=small-1")
     first = cluster.server("127.0.0.1:0", "--partition=0/2", "--state=small-0", "--peers", follower.address)
@@ -196,32 +210,36 @@ def test_the_table_of_a_program_never_enters_a_readers_memory(
 
 @pytest.mark.ci
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_an_interrupted_transfer_leaves_no_copy_on_a_follower(cluster: Cluster) -> None:
+def test_an_interrupted_transfer_leaves_no_old_rows_on_a_follower(cluster: Cluster) -> None:
     servers = Servers(cluster, 2, keep=True)
     descriptors = Path(f"/proc/{servers.controls[1].process.pid}/fd")
 
-    def has_copy() -> bool:
+    def has_old_rows() -> bool:
         files = [os.path.realpath(each) for each in descriptors.iterdir()]
         return any(file.startswith(str(cluster.folder)) and file.endswith("(deleted)") for file in files)
 
-    def interrupt(call: Any, is_far_enough: Callable[[Any], bool]) -> None:
-        assert any(map(is_far_enough, call))
-        assert has_copy()
-        call.cancel()
-        until(lambda: not has_copy(), "the removal of the copy")
-
+    stub = servers.coordinator.stub
+    transfers: list[tuple[Callable[[], Any], Callable[[Any], bool]]] = [
+        (lambda: stub.Pull(pb.PullRequest()), lambda reply: reply.HasField("rows")),
+        (lambda: stub.ReadSnapshot(pb.ReadSnapshotRequest()), lambda reply: reply.chunk.partition == 1),
+    ]
     # Each share is larger than the buffers of the connections.
     init = {"t.keys": np.arange(50_000), "t.rows": np.ones((50_000, 1024), np.float32)}
-    settings: dict[str, Any] = {"workers": 1, "rank": 0, "steps": 1, "learning_rate": 1.0}
+    settings: dict[str, Any] = {"workers": 1, "rank": 0, "steps": 3, "learning_rate": 1.0}
     with ps.connect(servers.addresses, "job", init=init, tables={"t": ps.Table(1024)}, **settings) as server:
+        call = None
         for _ in server.steps():
             server.pull()
-            interrupt(servers.coordinator.stub.Pull(pb.PullRequest()), lambda reply: reply.HasField("rows"))
-            interrupt(
-                servers.coordinator.stub.ReadSnapshot(pb.ReadSnapshotRequest()),
-                lambda reply: reply.chunk.partition == 1,
-            )
-            server.push({"t": ([5], np.ones((1, 1024), np.float32))})
+            if call is not None:
+                until(has_old_rows, "the file with the rows that the push has changed")
+                call.cancel()
+                until(lambda: not has_old_rows(), "the removal of the old rows")
+            if transfers:
+                start, is_far_enough = transfers.pop(0)
+                call = start()
+                assert any(map(is_far_enough, call))
+            # These are more rows than the buffer of an undo log holds.
+            server.push({"t": (np.arange(2000), np.ones((2000, 1024), np.float32))})
 
 
 @pytest.mark.long

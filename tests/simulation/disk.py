@@ -19,12 +19,16 @@ from random import Random
 from types import SimpleNamespace, TracebackType
 from typing import NamedTuple, Self
 
+from paramserver.system.file_writer import ScratchFile
 from tests.simulation.loop import Process
 
 #: A directory, and a name in it.
 Place = tuple[str, str]
 
 _NOWHERE = "", ""
+
+#: Stands for the inodes of all files without a name.
+_UNNAMED = -2
 
 
 class Operation(NamedTuple):
@@ -271,6 +275,14 @@ class File:
         data = self._disk.content.files[self._inode][self._position :][:count]
         self._position += len(data)
         return data
+
+
+class UnnamedFile(ScratchFile):
+    """A file whose writes take time, and can fail. Its bytes stay in memory, since they never outlive the process."""
+
+    def write(self, data: bytes | memoryview, offset: int | None = None) -> None:
+        _disk().do("write", inode=_UNNAMED)
+        super().write(data, offset)
 
 
 class Path(PurePosixPath):

@@ -250,7 +250,7 @@ class Faults:
         # With a missing file as well, the older snapshot may be gone.
         if has_log or self._repairs or not own or (host.number, own[-1]) in self._damaged:
             return
-        # The coordinator writes last, so its snapshots are those that were complete.
+        # The coordinator names its file last, so its snapshots are those that were complete.
         complete = first.snapshots()
         is_second = any((each.number, inode) in self._damaged for each in world.hosts for inode in each.snapshots())
         # An earlier damaged snapshot may have been moved aside, and its replacement not be written yet.

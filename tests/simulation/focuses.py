@@ -214,18 +214,22 @@ RESTARTS = Focus(
 WEIGHTED_RESTARTS = replace(RESTARTS, modes=("async",), weighted=(True,), partitions=(1, 2))
 #: The job has validation data, and the server dies.
 VALIDATED = replace(CRASHES, modes=("sync",), validates=1.0)
-#: Large tables change and evict while they are copied and written.
+#: Large tables change and evict while snapshots and clients read them.
 LARGE_TABLES = replace(
     CRASHES,
-    faults=("stall thread", "checkpoint"),
+    faults=("stall thread", "checkpoint", "export"),
     thread_s=(0.1,),
     large=1.0,
     partitions=(1, 2),
     asks=0.0,
     has_rows=1.0,
 )
+#: The disk has no room for the old rows of large tables.
+LARGE_TABLES_ON_FULL_DISKS = replace(LARGE_TABLES, faults=("fill disk", "export"), momenta=(0.5,))
 #: The servers connect again while a follower copies its state.
-SLOW_COPIES = replace(LARGE_TABLES, faults=("reset servers while a thread stalls",), thread_s=(0.005,), partitions=(2,))
+SLOW_COPIES = replace(
+    LARGE_TABLES, faults=("reset servers while a thread stalls",), thread_s=(0.005,), partitions=(2,), has_rows=0.0
+)
 #: The machine loses power.
 POWER_CUTS = Focus(durabilities=("snapshot",), faults=_POWER_CUTS, fault_counts=(5, 8), unreliable=0.0)
 #: A bit of a snapshot flips, and the server dies.

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import combinations
+from itertools import combinations, product
 from typing import NamedTuple
 
 import numpy as np
@@ -73,6 +73,14 @@ class Decision:
     told: dict[int, Provenance] = field(default_factory=dict)
 
 
+class State(NamedTuple):
+    """What a real server has of one version, in memory or in a snapshot."""
+
+    theta: Array
+    optimizer_state: Mapping[str, Array]
+    rows: Rows
+
+
 class Part:
     """One server's part of θ, with its history."""
 
@@ -86,6 +94,8 @@ class Part:
         self.origins = [Origin(0, 0)]
         #: Every value that the part ever had, with its version and origin.
         self.known: dict[bytes, tuple[int, set[Origin]]] = {first.tobytes(): (0, set(self.origins))}
+        #: The tables that each of these values has had. Two orders of the same gradients may lead to the same θ.
+        self.known_rows = {first.tobytes(): [Rows()]}
 
     def append(self, theta: Array, velocity: Array, rows: Rows, clocks: tuple[int, ...], origin: Origin) -> None:
         """Advance to the next version."""
@@ -98,6 +108,7 @@ class Part:
         self.origins.append(origin)
         version, origins = self.known.get(theta.tobytes(), (self.version, set()))
         self.known[theta.tobytes()] = self.version, {origin} if version != self.version else origins | {origin}
+        self.known_rows.setdefault(theta.tobytes(), []).append(rows)
 
     def forget_after(self, version: int) -> None:
         """Discard the later versions, which can no longer be restored."""
@@ -184,8 +195,8 @@ class Oracle:
             found.append(version)
         return found
 
-    def exported(self, version: int, theta: Array) -> None:
-        """Check a θ that a client was given."""
+    def exported(self, version: int, theta: Array, rows: Rows) -> None:
+        """Check a θ and its table, which a client was given."""
         origins: list[set[Origin]] = []
         for part, values in zip(self.parts, self.shape.cut(theta), strict=True):
             found, own = part.known.get(values.tobytes(), (None, set()))
@@ -194,6 +205,13 @@ class Oracle:
             origins.append(own)
         if not set.intersection(*origins):
             raise self._broken(f"a client was given a version {version} that was never one: {origins}")
+        pairs = zip(self.parts, self.shape.cut(theta), strict=True)
+        expected = [
+            {key: row for each in tables for key, row in each.without_state().items()}
+            for tables in product(*(part.known_rows[values.tobytes()] for part, values in pairs))
+        ]
+        if not rows.is_ascending or rows.by_key not in expected:
+            raise self._broken(f"a client was given the table {rows}, but version {version} has {expected[-1]}")
 
     def switching(self, policy: Policy, now: float) -> Switch:
         """Record that a change of the policy was requested."""
@@ -278,18 +296,18 @@ class Oracle:
         part.version = 0
         part.forget_after(0)
 
-    def restored(self, number: int, version: int, parameters: Parameters) -> None:
+    def restored(self, number: int, version: int, state: State) -> None:
         """Check a part that a server has read or replayed for a restart, a rollback or a request."""
         if not self.survives:
             raise self._broken("a job that was not to be kept came back")
         # After a fallback, a coordinator that restarts reads the skipped snapshot, but must not continue from it.
-        is_skipped = self.corrupted and parameters.theta.tobytes() in self.parts[number].known
-        if not is_skipped and (wrong := self._difference(number, version, parameters)):
+        is_skipped = self.corrupted and state.theta.tobytes() in self.parts[number].known
+        if not is_skipped and (wrong := self._difference(number, version, state)):
             raise self._broken(f"part {number} came back with {wrong}")
 
-    def activated(self, number: int, version: int, parameters: Parameters) -> None:
+    def activated(self, number: int, version: int, state: State) -> None:
         """Check a part from which a server continues."""
-        if wrong := self._difference(number, version, parameters):
+        if wrong := self._difference(number, version, state):
             raise self._broken(f"part {number} continues from {wrong}")
         self.parts[number].version = version
 
@@ -301,22 +319,29 @@ class Oracle:
                     f"part {number} was saved without θ, but version {self.promised_version} was promised"
                 )
             return
-        if wrong := self._difference(number, version, parameters):
+        state = State(parameters.theta, parameters.optimizer_state, Rows.of(parameters.tables))
+        if wrong := self._difference(number, version, state):
             raise self._broken(f"part {number} was saved with {wrong}")
+        if not state.rows.is_ascending:
+            raise self._broken(f"part {number} was saved with rows that are not sorted by key")
         for best in filter(None, (parameters.best, parameters.former_best)):
             if best.theta.tobytes() not in self.parts[number].known:
                 raise self._broken(f"part {number} was saved with a best θ that never existed")
+            rows = Rows.of(best.tables)
+            expected = [each.without_state() for each in self.parts[number].known_rows[best.theta.tobytes()]]
+            if not rows.is_ascending or rows.by_key not in expected:
+                raise self._broken(f"part {number} was saved with the best table {rows}, but it was {expected[-1]}")
 
-    def _difference(self, number: int, version: int, parameters: Parameters) -> str:
-        """Describe how parameters differ from a version of a part; empty if they do not."""
+    def _difference(self, number: int, version: int, state: State) -> str:
+        """Describe how a state differs from a version of a part; empty if it does not."""
         part = self.parts[number]
-        if version >= len(part.thetas) or parameters.theta.tobytes() != part.thetas[version].tobytes():
+        if version >= len(part.thetas) or state.theta.tobytes() != part.thetas[version].tobytes():
             return f"a θ that version {version} never had"
-        state = [*parameters.optimizer_state.values()]
-        if self.shape.momentum and not np.array_equal(state, [part.velocities[version]]):
+        velocities = [*state.optimizer_state.values()]
+        if self.shape.momentum and not np.array_equal(velocities, [part.velocities[version]]):
             return f"a velocity that version {version} never had"
-        if (rows := Rows.of(parameters.tables)) != part.rows[version]:
-            return f"the table {rows}, but version {version} has {part.rows[version]}"
+        if state.rows != part.rows[version]:
+            return f"the table {state.rows}, but version {version} has {part.rows[version]}"
         return ""
 
     def started(self, version: int) -> None:
@@ -338,7 +363,7 @@ class Oracle:
         number: int,
         version: int,
         gradients: Sequence[GradientHeader],
-        parameters: Parameters,
+        state: State,
         train: TrainSection,
     ) -> None:
         """Check an update of a part against the gradients that its server claims to have applied."""
@@ -375,14 +400,14 @@ class Oracle:
             ahead = named[0][1] - min(clocks)
             if train.mode == "ssp" and ahead > train.staleness:
                 raise self._broken(f"shard {named[0][0]} is {ahead} steps ahead, allowed are {train.staleness}")
-        after = parameters.theta.copy()
+        after = state.theta.copy()
         told, velocity = self._check_sum(number, version, named, before, after, train)
         self._check_decision(number, Origin(self.starts, version), gradients, told)
         moved_on = tuple(clock + (s in moved) for s, clock in enumerate(clocks))
         weight = self._weight(part, named[0][0], version, train)
         rows = part.rows[part.version].after(self.shape, number, version, named, weight)
         part.append(after, velocity, rows, moved_on, Origin(self.starts, version))
-        if wrong := self._difference(number, version, parameters):
+        if wrong := self._difference(number, version, state):
             raise self._broken(f"part {number} was updated to {wrong}")
         if self.undisturbed:
             self._compare(number, after, version)

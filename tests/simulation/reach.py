@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from tests.simulation.focuses import FAULTS, REQUESTS
-from tests.simulation.situations import LIFE_SITUATIONS, SITUATIONS, STORE_SITUATIONS
+from tests.simulation.situations import LIFE_SITUATIONS, RECOVERY_SITUATIONS, SITUATIONS, STORE_SITUATIONS
 from tests.simulation.world import World
 
 IN_TRAINING = "have a fault during training"
@@ -75,5 +75,5 @@ class Reach:
         if self.seeds_that[NO_VERDICT] >= NO_VERDICT_LIMIT * self.seeds:
             found.append(f"at least {NO_VERDICT_LIMIT:.0%} of the seeds {NO_VERDICT}")
         found += [f"{kind!r} never strikes during training" for kind in KINDS if not self.strikes[kind]]
-        common = *LIFE_SITUATIONS, *STORE_SITUATIONS
+        common = *LIFE_SITUATIONS, *STORE_SITUATIONS, *RECOVERY_SITUATIONS
         return found + [f"it never happens that {name}" for name in common if not self.situations[name]]

@@ -27,6 +27,7 @@ from paramserver.server.jobs import job_manager as jobs
 from paramserver.server.jobs.durability import checkpointer
 from paramserver.server.jobs.programs import program_jobs
 from paramserver.server.partition import first_parameters, store
+from paramserver.server.partition.embeddings import memory, row_store, undo_log
 from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.rpc import control_service as control
@@ -40,17 +41,18 @@ from paramserver.snapshots import files, newest, snapshot
 from paramserver.system import disk
 from paramserver.system.mapped_files import row_blocks
 from paramserver.wire.job.schema import Job
-from paramserver.wire.tensors import tensor_file
+from paramserver.wire.tensors import layout
 from paramserver.wire.transport import shared_memory as sharing
 from paramserver.worker import identity, reconnect, runner
 from tests.simulation.blocking import BlockingStub, wait
-from tests.simulation.disk import Flock, Os, safe_open
+from tests.simulation.disk import Flock, Os, UnnamedFile, safe_open
 from tests.simulation.leadership import Channel, PartitionServiceStub
 from tests.simulation.ledger import GradientComputation
 from tests.simulation.loop import Clock, Process
 from tests.simulation.network import Network, Stream
 from tests.simulation.scenario import Scenario
-from tests.simulation.threads import Executor, Lock, Threads
+from tests.simulation.threads import Executor, Lock, PausingLock, Threads
+from tests.simulation.views import LARGE_VIEWS
 
 #: Long intervals, because the simulation does not test how quickly a watching client is updated.
 WATCH_INTERVAL_S = 2.0
@@ -58,6 +60,9 @@ HEARTBEAT_INTERVAL_S = 3.0
 
 #: The simulated jobs are short.
 MAX_LAG_VERSIONS = 3
+
+#: The free memory of every machine.
+FREE_BYTES = 1 << 40
 
 #: The date of every run, in seconds since 1970.
 _EPOCH_S = 1.8e9
@@ -159,8 +164,13 @@ def surroundings(
             put(module, "ThreadPoolExecutor", lambda **_: Executor(_threads()))
         put(snapshot_format, "is_large", lambda _: scenario.is_large)
         if scenario.is_large:
-            for module in _modules_with("row_blocks", row_blocks, *_STATE_PACKAGES, tensor_file.__name__):
+            for module in _modules_with("row_blocks", row_blocks, *_STATE_PACKAGES, layout.__name__):
                 put(module, "row_blocks", _halves)
+            for setting in LARGE_VIEWS:
+                put(*setting)
+            # A reader takes this lock for each part of the keys that it sorts, and for each block.
+            put(row_store, "threading", SimpleNamespace(Lock=lambda: PausingLock(_threads())))
+            put(undo_log, "ScratchFile", UnnamedFile)
         put(store, "_store_ids", itertools.count(1))
         texts = _JobTexts()
         put(Job, "from_json", staticmethod(texts.read))
@@ -182,7 +192,9 @@ def surroundings(
         put(step_source.StepSource, "warn", lambda source, message: source._session.on_warning(message))
         put(snapshot, "safe_open", safe_open)
         # Reading the real figures takes a twelfth of the time.
-        put(WorkerHost, "memory", lambda _: (0, 1 << 40))
+        put(WorkerHost, "memory", lambda _: (0, FREE_BYTES))
+        for module in (memory, undo_log):
+            put(module, "available_bytes", lambda: FREE_BYTES)
         put(links, "open_async_channel", lambda address, _options: Channel(network, address))
         put(links, "port_of", lambda _address: 0)
         put(links, "limit_unsent", lambda _port: None)

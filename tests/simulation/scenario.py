@@ -60,7 +60,7 @@ class Scenario:
     partitions: int
     #: The mean duration of a computation in a server's thread.
     thread_s: float
-    #: Whether the servers treat θ and the tables as large, and so copy them in a thread and in several blocks.
+    #: Whether the servers treat θ and the tables as large, and so read them in several blocks, in a thread.
     is_large: bool
 
     @property

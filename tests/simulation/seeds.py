@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 from collections.abc import Iterator, Sequence
 from multiprocessing import get_context
@@ -50,6 +51,7 @@ def run_one(seed: Seed) -> Outcome:
         world.run()
     except Undecided:
         return Outcome(seed, "", Reach.of(world, has_verdict=False))
-    except Exception as error:
+    # A cancellation is no `Exception`. It would end this process, and the pool would wait forever.
+    except (Exception, asyncio.CancelledError) as error:
         return Outcome(seed, f"{type(error).__name__}: {error}", Reach.of(world, has_verdict=True))
     return Outcome(seed, "", Reach.of(world, has_verdict=True))

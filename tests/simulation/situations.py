@@ -1,16 +1,26 @@
-"""Counts the situations that a run has been in, to show that the simulation reaches them. It checks nothing."""
+"""Counts the situations that a run has been in, to show that the simulation reaches them."""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import pairwise
+from typing import Any
+from unittest.mock import patch
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.follower.follower import Follower
+from paramserver.server.jobs.durability import rollback
 from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.partition.embeddings import rows
+from paramserver.server.partition.embeddings.rows import EmbeddingTable
 from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.state_directory import StateDirectory, Written
+from paramserver.wire.errors import Unreachable
 from tests.simulation.table import Rows
+from tests.simulation.views import ObservedView
 
 #: These are so common that a few hundred ordinary seeds must reach each of them.
 LIFE_SITUATIONS = (
@@ -26,6 +36,18 @@ STORE_SITUATIONS = (
     "rows change while a snapshot is written",
     "rows are evicted",
     "rows are evicted while a snapshot is written",
+    "a snapshot reads rows that have changed since",
+    "a client reads rows that have changed since",
+    "rows change after a reader has sorted them",
+    "a view is read after an eviction",
+    "old rows are read from the undo file",
+)
+
+#: Situations in which servers save or restore a job.
+RECOVERY_SITUATIONS = (
+    "a snapshot is cancelled",
+    "older snapshots are checked",
+    "a continued job takes over its tables",
 )
 
 SITUATIONS = (
@@ -43,6 +65,8 @@ SITUATIONS = (
     "shards are taken over within a round",
     *LIFE_SITUATIONS,
     *STORE_SITUATIONS,
+    "old rows are read that the disk had no room for",
+    *RECOVERY_SITUATIONS,
 )
 
 
@@ -67,6 +91,38 @@ class Situations:
                 return effects
 
         return ObservedEngine
+
+    @contextmanager
+    def watching(self, broken: list[str]) -> Iterator[None]:
+        """Observe the views, the snapshots and the recovery of all servers. Views add their violations to `broken`."""
+        counts = self.counts
+        write_pending = StateDirectory.write_pending
+        reuse_rows_of = EmbeddingTable.reuse_rows_of
+        local_ranges = rollback._local_ranges
+
+        def count_cancellation(*arguments: Any, **keywords: Any) -> Written:
+            try:
+                return write_pending(*arguments, **keywords)
+            except Unreachable as error:
+                counts["a snapshot is cancelled"] += "cancelled" in str(error)
+                raise
+
+        def count_takeover(table: EmbeddingTable, other: EmbeddingTable) -> None:
+            store = other._store
+            reuse_rows_of(table, other)
+            counts["a continued job takes over its tables"] += table._store is store
+
+        def count_check(controller: Any, directory: StateDirectory, checks_all: bool) -> Any:
+            counts["older snapshots are checked"] += checks_all
+            return local_ranges(controller, directory, checks_all)
+
+        with (
+            patch.object(rows, "CopyOnWriteView", type("View", (ObservedView,), {"counts": counts, "broken": broken})),
+            patch.object(StateDirectory, "write_pending", count_cancellation),
+            patch.object(EmbeddingTable, "reuse_rows_of", count_takeover),
+            patch.object(rollback, "_local_ranges", count_check),
+        ):
+            yield
 
     def _before(self, engine: Engine, event: ev.Event) -> None:
         match event:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
-from paramserver.snapshots.parameters import Contents
+from paramserver.server.partition.embeddings.row_store import RowStore
+from paramserver.server.partition.embeddings.tablestore import TableStore
+from paramserver.snapshots.parameters import STATE_PREFIX, Contents, TableVersion
+from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.partitions import partition_of
 from tests.simulation.ledger import Shape, key_of
 
@@ -29,18 +32,52 @@ class Rows(NamedTuple):
     evicted: int = 0
 
     @classmethod
-    def of(cls, tables: Mapping[str, Contents]) -> Rows:
-        """Return the rows of a real store or snapshot."""
+    def of(cls, tables: Mapping[str, TableVersion]) -> Rows:
+        """Return the rows of a snapshot."""
         if not tables:
             return cls()
-        contents = tables["rows"]
-        zeros = np.zeros(contents.keys.size)
-        velocities = next(iter(contents.state.values()), zeros)
-        columns = contents.rows, velocities, zeros if contents.touched is None else contents.touched
-        rows = map(Row, *(column.ravel().tolist() for column in columns))
-        by_key = dict(zip(contents.keys.tolist(), rows, strict=True))
+        table = tables["rows"]
+        if isinstance(table, Contents):
+            # Reading it in blocks would pause the thread that is being checked.
+            return cls.of_blocks([table.columns], table.removed)
+        return cls.of_blocks([block.columns for block in table.sorted_blocks()], table.removed)
+
+    @classmethod
+    def of_store(cls, tables: TableStore | None) -> Rows:
+        """Return the rows of a real store. This makes no view, and does not load a restored table."""
+        if tables is None:
+            return cls()
+        (table,) = tables._rows
+        return cls.in_memory(table._store) if table.source is None else cls.of({"rows": table.source})
+
+    @classmethod
+    def in_memory(cls, store: RowStore) -> Rows:
+        """Return the current rows of a table."""
+        columns = {name: column.values[: store.count] for name, column in store.columns.items()}
+        return cls.of_blocks([columns], store.removed)
+
+    @classmethod
+    def of_blocks(cls, blocks: Iterable[Mapping[str, Array]], evicted: int = 0) -> Rows:
+        """Return the rows in blocks of columns, which have the names of `Contents.columns`."""
+        pairs: list[tuple[int, Row]] = []
+        for block in blocks:
+            zeros = np.zeros(block["keys"].size)
+            velocities = next((block[name] for name in block if name.startswith(STATE_PREFIX)), zeros)
+            columns = block["rows"], velocities, block.get("touched", zeros)
+            rows = map(Row, *(column.ravel().tolist() for column in columns))
+            pairs += zip(block["keys"].tolist(), rows, strict=True)
+        by_key = dict(pairs)
         # With a duplicate key, the table is equal to no model.
-        return cls(by_key, contents.removed if len(by_key) == contents.keys.size else -1)
+        return cls(by_key, evicted if len(by_key) == len(pairs) else -1)
+
+    @property
+    def is_ascending(self) -> bool:
+        """Whether the real rows were sorted by key, and had no key twice."""
+        return self.evicted >= 0 and [*self.by_key] == sorted(self.by_key)
+
+    def without_state(self) -> dict[int, Row]:
+        """Return the rows as a reader of θ gets them."""
+        return {key: row._replace(velocity=0.0) for key, row in self.by_key.items()}
 
     def after(self, shape: Shape, part: int, version: int, named: Sequence[tuple[int, int]], weight: float) -> Rows:
         """Return the rows of a part after an update with the gradients of these (shard, step)."""

@@ -204,8 +204,13 @@ def test_a_follower_does_not_call_a_version_saved_that_the_coordinator_never_wro
         await until(lambda: world.faults.progress["update"] == 2)
         world.workers.alive[0].process.stop()
         await asyncio.sleep(0.5)
-        first.trap = 0, lambda: first.kill(power=False)
-        await user.checkpoint()
+        before = follower.snapshots()
+        # The coordinator dies while it writes its part, after the follower has saved the other one.
+        first.stall = 0, lambda: 1.0
+        world.client.start(user.checkpoint())
+        await until(lambda: follower.snapshots() != before)
+        await asyncio.sleep(0.5)
+        first.kill(power=False)
         assert "has reached version 2, but the updates after version 0 are not saved" in await follower.jobs.close()
         first.start()
 

@@ -20,7 +20,10 @@ from tests.simulation.focuses import (
     FAULTLESS_SUMS,
     JOB_CHANGES,
     LARGE_TABLES,
+    LARGE_TABLES_ON_FULL_DISKS,
     NAMED,
+    SERVER_BIT_FLIPS,
+    SERVERS,
     SITES_COME_AND_GO,
     SPEEDS,
     SUM_SWITCHES,
@@ -41,6 +44,10 @@ TRACED_SEEDS = range(16)
 LIKELY_IN = {
     **dict.fromkeys(LIFE_SITUATIONS, JOB_CHANGES),
     **dict.fromkeys(STORE_SITUATIONS, LARGE_TABLES),
+    "old rows are read that the disk had no room for": LARGE_TABLES_ON_FULL_DISKS,
+    "a snapshot is cancelled": SERVERS,
+    "older snapshots are checked": SERVER_BIT_FLIPS,
+    "a continued job takes over its tables": replace(JOB_CHANGES, has_rows=1.0),
     "several sums come in one message": replace(
         FAULTLESS_SUMS, workers=(3,), partitions=(1,), together=1.0, has_rows=0.0
     ),

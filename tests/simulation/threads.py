@@ -152,3 +152,11 @@ class Lock:
     def __exit__(self, *_: object) -> None:
         self._is_locked = False
         self._threads.notify()
+
+
+class PausingLock(Lock):
+    """A lock before which a thread pauses, so that others can change what it guards."""
+
+    def __enter__(self) -> None:
+        self._threads.pause()
+        super().__enter__()

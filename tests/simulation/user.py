@@ -14,10 +14,13 @@ import grpc
 import numpy as np
 
 from paramserver.client.connection.status import Status
+from paramserver.snapshots.parameters import Contents
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.embeddings import Table, read_rows
 from tests.simulation.oracle import Oracle, Policy, Violation
 from tests.simulation.scenario import Life
+from tests.simulation.table import Rows
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -205,7 +208,10 @@ class User:
                 self._world.state_is_unusable(f"version {promised} of {self.job_id} cannot be read: {error.details()}")
             return error.code() is not _UNREACHABLE
         version = replies[0].version
-        oracle.exported(version, np.frombuffer(b"".join(each.payload for each in replies if not each.HasField("rows"))))
+        theta = np.frombuffer(b"".join(each.payload for each in replies if not each.HasField("rows")))
+        pieces = [read_rows(each.rows, each.payload, 1, theta.dtype) for each in replies if each.HasField("rows")]
+        blocks = [Contents(Table(1), keys, rows, {}, versions).columns for keys, rows, versions in pieces]
+        oracle.exported(version, theta, Rows.of_blocks(blocks))
         if version < min(promised, oracle.promised_version):
             raise Violation(f"a client gets version {version} of {self.job_id}, but {promised} was promised to be kept")
         if oracle.job.server.durability == "log":

@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 
 from paramserver.snapshots.engine_state import EngineState
-from paramserver.snapshots.parameters import Contents, Frozen, Parameters
+from paramserver.snapshots.parameters import Contents, Frozen, Parameters, as_contents
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.snapshots.table_files import TableWriter, merged_blocks
 from paramserver.system.file_writer import ScratchFile, cache_folder
@@ -110,7 +110,7 @@ def _divide_parameters(parts: Sequence[Parameters], job: Job, folder: Path | Non
     def divide(same_version: Sequence[Frozen]) -> list[Frozen]:
         theta = np.concatenate([each.theta for each in same_version])
         tables = {
-            name: _divide_table([each.tables[name] for each in same_version], len(layouts), new_file)
+            name: _divide_table([as_contents(each.tables[name]) for each in same_version], len(layouts), new_file)
             for name in same_version[0].tables
         }
         return [

@@ -21,7 +21,7 @@ from pydantic import ValidationError
 from safetensors import SafetensorError, safe_open
 
 from paramserver.snapshots.engine_state import EngineState
-from paramserver.snapshots.parameters import Contents, Frozen, Parameters
+from paramserver.snapshots.parameters import Contents, Frozen, Parameters, TableVersion, release
 from paramserver.snapshots.table_files import whole_theta
 from paramserver.system.mapped_files import Content, mapping_of, range_in
 from paramserver.v1 import paramserver_pb2 as pb
@@ -29,8 +29,8 @@ from paramserver.wire.errors import JobError, StateError, UnreadableFile
 from paramserver.wire.job.schema import Changed, Job
 from paramserver.wire.limits import MAX_READABLE_HEADER_BYTES
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.tensors.embeddings import Table, initial_rows_metadata
-from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
+from paramserver.wire.tensors.embeddings import Table, initial_rows_metadata, tensor_names, versions_name
+from paramserver.wire.tensors.layout import Array, Layout, StreamedTensor, theta_sha256
 from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.tensors.tensor_file import Header, file_pieces, make_header, view_tensors
 from paramserver.wire.versions import STATE_FORMAT, VERSION, check_format, describe_writer
@@ -99,9 +99,11 @@ class Snapshot:
         params = self.parameters
         if params is None:
             return ""
-        theta = params.layout.views(params.theta)
-        for name, contents in params.tables.items():
-            theta |= contents.as_rows().in_order().tensors(name)
+        theta = dict[str, Array | StreamedTensor](params.layout.views(params.theta))
+        for name, table in params.tables.items():
+            columns = table.streamed_columns()
+            names = zip((*tensor_names(name), versions_name(name)), ("keys", "rows", "touched"), strict=True)
+            theta |= {tensor: columns[column] for tensor, column in names if column in columns}
         return theta_sha256(theta)
 
     @property
@@ -119,16 +121,17 @@ class Snapshot:
 
         Raises:
             JobError: if the header would be too large to be read again.
+            ParamserverError: if a table can no longer be read; see `TableVersion.sort`.
         """
         arrays = self._arrays()
-        header = self._header(arrays, theta_hash)
-        orders: dict[str, Array] = {}
-        for prefix, contents in self._tables().items():
-            if (order := contents.order()) is not None:
-                orders |= {f"{prefix}/{column}": order for column in contents.columns}
-        yield from file_pieces(header, arrays, orders)
+        yield from file_pieces(self._header(arrays, theta_hash), arrays)
 
-    def _header(self, arrays: Mapping[str, Array], theta_hash: str) -> Header:
+    def release(self) -> None:
+        """Free what is kept so that the tables can be read; see `TableVersion.release`."""
+        if self.parameters is not None:
+            release(self.parameters.tables)
+
+    def _header(self, arrays: Mapping[str, Array | StreamedTensor], theta_hash: str) -> Header:
         record = self._record() | {"theta_sha256": theta_hash}
         metadata = {"format": str(STATE_FORMAT), "written_by": VERSION, "snapshot": json.dumps(record)}
         header = make_header(arrays, metadata)
@@ -144,22 +147,23 @@ class Snapshot:
         bests = {} if params is None else {"best": params.best, "former_best": params.former_best}
         return {key: best for key, best in bests.items() if best is not None}
 
-    def _tables(self) -> dict[str, Contents]:
-        """Return all copies of all tables, by the prefix of their arrays in the file."""
+    def _tables(self) -> dict[str, TableVersion]:
+        """Return all versions of all tables, by the prefix of their arrays in the file."""
         copies = {} if self.parameters is None else {"table": self.parameters.tables}
         copies |= {f"{key}.table": best.tables for key, best in self._bests().items()}
         return {f"{key}/{name}": contents for key, tables in copies.items() for name, contents in tables.items()}
 
-    def _arrays(self) -> dict[str, Array]:
+    def _arrays(self) -> dict[str, Array | StreamedTensor]:
+        arrays: dict[str, Array | StreamedTensor]
         arrays = {f"history/{name}": column for name, column in (self.history or {}).items()}
         if self.moments is not None:
             arrays |= {"moments/mean": self.moments.mean, "moments/m2": self.moments.m2}
         if (params := self.parameters) is None:
             return arrays
         for prefix, contents in self._tables().items():
-            arrays |= {f"{prefix}/{column}": values for column, values in contents.columns.items()}
+            arrays |= {f"{prefix}/{column}": values for column, values in contents.streamed_columns().items()}
         for name, contents in params.tables.items():
-            if contents.touched is not None:
+            if "touched" in contents.specs:
                 arrays[f"table/{name}/removed"] = np.array([contents.removed], np.int64)
         arrays |= {f"optimizer/{name}": array for name, array in params.optimizer_state.items()}
         for key, theta in {"theta": params.theta, **{key: best.theta for key, best in self._bests().items()}}.items():
@@ -227,7 +231,7 @@ def parse(content: Content) -> Snapshot:
     return snapshot
 
 
-def array_signatures(arrays: Mapping[str, Array]) -> set[tuple[str, str, tuple[int, ...]]]:
+def array_signatures(arrays: Mapping[str, Array | StreamedTensor]) -> set[tuple[str, str, tuple[int, ...]]]:
     """Return the name, type and shape of each array. A type that no snapshot has raises `KeyError`."""
     return {(name, _DTYPE_CODES[array.dtype], array.shape) for name, array in arrays.items()}
 

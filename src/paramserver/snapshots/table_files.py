@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
-from paramserver.snapshots.parameters import Contents, Frozen
+from paramserver.snapshots.parameters import Contents, Frozen, TableVersion
 from paramserver.system.file_writer import FileWriter, NamedFile, ScratchFile
-from paramserver.system.mapped_files import is_large
-from paramserver.wire.progress import reading
 from paramserver.wire.tensors.embeddings import load_tensors, table_specs
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.tensors.tensor_file import TensorSpec, as_bytes, make_header, view_tensors
-
-_REPORT_INTERVAL_S = 1.0
 
 
 class TensorWriter:
@@ -42,10 +36,10 @@ class TensorWriter:
 class TableWriter:
     """Fills a file with `rows` rows that have the same columns as `like`."""
 
-    def __init__(self, file: FileWriter, like: Contents, rows: int) -> None:
+    def __init__(self, file: FileWriter, like: TableVersion, rows: int) -> None:
         self._file = file
         self._table = like.table
-        specs = {name: TensorSpec(values.dtype, (rows, *values.shape[1:])) for name, values in like.columns.items()}
+        specs = {name: TensorSpec(spec.dtype, (rows, *spec.shape[1:])) for name, spec in like.specs.items()}
         self._writer = TensorWriter(file, specs)
 
     def append(self, block: Contents) -> None:
@@ -58,31 +52,6 @@ class TableWriter:
         return Contents.from_columns(self._table, view_tensors(self._file.content())[0], removed)
 
 
-def copy_to_disk(tables: Mapping[str, Contents], folder: Path | None) -> dict[str, Contents]:
-    """Return sorted copies of tables, each in a `ScratchFile`, and raise `OSError` if they cannot be written."""
-    total_bytes = sum(contents.nbytes for contents in tables.values())
-    done_bytes = 0
-    copies = {}
-    with reading(total_bytes, "copying the tables") as report, ThreadPoolExecutor(1, "sort") as thread:
-        for name, contents in tables.items():
-            if is_large(contents.keys.nbytes):
-                # Sorting may take a minute. Keep reporting, so that others can tell that this process is alive.
-                sorting = thread.submit(contents.sorted_blocks)
-                while not wait([sorting], _REPORT_INTERVAL_S).done:
-                    report(done_bytes)
-                blocks = sorting.result()
-            else:
-                blocks = contents.sorted_blocks()
-            with ScratchFile(folder, total_bytes) as file:
-                writer = TableWriter(file, contents, contents.keys.size)
-                for block in blocks:
-                    writer.append(block)
-                    done_bytes += block.nbytes
-                    report(done_bytes)
-                copies[name] = writer.finish(contents.removed)
-    return copies
-
-
 def vector_on_disk(vector: Array, folder: Path | None) -> Array:
     """Return a copy of a vector in a `ScratchFile`, and raise `OSError` if it cannot be written."""
     with ScratchFile(folder) as file:
@@ -91,9 +60,9 @@ def vector_on_disk(vector: Array, folder: Path | None) -> Array:
         return np.frombuffer(file.content(), vector.dtype)
 
 
-def merged_blocks(parts: Sequence[Contents]) -> Iterator[Contents]:
+def merged_blocks(parts: Sequence[TableVersion], with_state: bool = True) -> Iterator[Contents]:
     """Yield the rows of all parts of a table in blocks, sorted by key. No key may be in two parts."""
-    streams = [part.sorted_blocks() for part in parts]
+    streams = [part.sorted_blocks(with_state) for part in parts]
     #: The rows that were read from each stream and not yielded yet. A stream that has ended has no entry.
     pending = {number: block for number, stream in enumerate(streams) if (block := next(stream, None)) is not None}
     while pending:
@@ -131,13 +100,13 @@ def whole_theta(
         return dense
     specs: dict[str, Array | TensorSpec] = dict(dense)
     for name, first in parts[0].tables.items():
-        rows = sum(part.tables[name].keys.size for part in parts)
-        specs |= table_specs(name, rows, first.table.dim, layout.dtype, first.touched is not None)
+        rows = sum(part.tables[name].count for part in parts)
+        specs |= table_specs(name, rows, first.table.dim, layout.dtype, "touched" in first.specs)
     with ScratchFile() if path is None else NamedFile(path) as file:
         writer = TensorWriter(file, specs, metadata)
         writer.append(dense)
         for name in parts[0].tables:
-            for block in merged_blocks([replace(part.tables[name], state={}) for part in parts]):
+            for block in merged_blocks([part.tables[name] for part in parts], with_state=False):
                 writer.append(block.as_rows().tensors(name))
         file.finish()
         return load_tensors(file.content())

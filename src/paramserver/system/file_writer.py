@@ -110,9 +110,13 @@ class ScratchFile(FileWriter):
 
     def finish(self) -> None:
         """Make the content available."""
-        self._file.flush()
-        self._content = self._file.getvalue() if isinstance(self._file, io.BytesIO) else map_file(self._file)
+        self._content = self.content_so_far()
         self.close()
+
+    def content_so_far(self) -> Content:
+        """Return the bytes that were written until now. More may be appended."""
+        self._file.flush()
+        return self._file.getvalue() if isinstance(self._file, io.BytesIO) else map_file(self._file)
 
     def content(self) -> Content:
         """Return the bytes of the finished file."""

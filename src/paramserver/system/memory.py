@@ -25,10 +25,16 @@ def physical_bytes() -> int:
 
 
 def available_bytes() -> int:
-    """Return how much more memory this process could use, within the limits of its container or batch job."""
-    import psutil
+    """Return how much more memory this process could use, within the limits of its container or batch job.
 
-    available: int = psutil.virtual_memory().available
+    While the process can open no more files, the answer is unknown, and all memory counts as free.
+    """
+    try:
+        import psutil
+
+        available: int = psutil.virtual_memory().available
+    except OSError:
+        return physical_bytes()
     for folder, (limit, *kinds) in product(control_groups("memory"), _CGROUP_MEMORY_FIELDS):
         with suppress(OSError, ValueError):
             lines = map(bytes.split, (folder / "memory.stat").read_bytes().splitlines())

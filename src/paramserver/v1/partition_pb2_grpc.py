@@ -63,7 +63,7 @@ class PartitionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Read(self, request, context):
-        """Streams the follower's part of the flat vector, or its rows of a table, as copied by a Capture. Each can be read
+        """Streams the follower's part of the flat vector, or its rows of a table, as of a Capture. Each can be read
         once. It also reads the result of an earlier job. NOT_FOUND: there is no such capture or result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

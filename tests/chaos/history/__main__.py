@@ -30,11 +30,12 @@ def main() -> int:
     parser.add_argument("--first", "--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--jobs", type=int, default=4, help="number of runs at the same time")
     parser.add_argument("--fault", choices=FAULTS, help="skip the seeds that lack this fault")
+    parser.add_argument("--large-tables", action="store_true", help="give each server a table of more than 16 MiB")
     parser.add_argument("--out", type=Path, default=Path("runs/history"), help="folder for the failed runs")
     options = parser.parse_args()
 
     no_namespaces = why_no_namespaces()
-    scenarios = ((seed, draw(seed, has_namespaces=not no_namespaces)) for seed in count(options.first))
+    scenarios = ((seed, draw(seed, not no_namespaces, options.large_tables)) for seed in count(options.first))
     if no_namespaces and options.fault in ("cut", "power off"):
         parser.error(no_namespaces)
     chosen = islice((each for each in scenarios if options.fault in (None, *_faults_of(each[1]))), options.runs)

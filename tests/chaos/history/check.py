@@ -104,6 +104,8 @@ def _check_single_version(event: Event) -> Iterator[str]:
     table = event.get("table")
     if table and not (_is_close(table["ids"], _ids(first)) and _is_close(table["counters"], first["padding"][0])):
         yield "mixed: the table and the blocks have different pushes"
+    if table and "large" in table and not _is_close(table["large"], [table["ids"]] * 2):
+        yield "mixed: some rows of the large table have other pushes than the small table"
 
 
 def _check_staleness(scenario: Scenario, push: Event) -> Iterator[str]:

@@ -9,6 +9,7 @@
     padding  every push adds 1 to each value
 
 The table has a row for each cell, to which a push adds its id, and counters, which every push treats like padding.
+The large table begins with rows of zeros. Each belongs to a cell, and a push adds its id to all rows of its cell.
 """
 
 from __future__ import annotations
@@ -38,6 +39,9 @@ CELLS = RANKS * MAX_STEPS
 CHAIN, ORIGIN, PADDING = range(2 * CELLS, 2 * CELLS + 3)
 #: The keys of the table: first the cells, then enough counters for every server to have some.
 KEYS = np.arange(CELLS + 16)
+#: The rows of the large table on each server, and their values. They take 18 MB.
+LARGE_ROWS = 36_000
+LARGE_DIM = 64
 STEP_S = 0.06
 
 
@@ -56,7 +60,13 @@ def describe(theta: dict[str, Any], rows: Any) -> dict[str, Any]:
     ]
     if rows is None:
         return {"blocks": blocks}
-    table = {"ids": rows[:CELLS].reshape(RANKS, -1).tolist(), "counters": [rows[CELLS:].min(), rows[CELLS:].max()]}
+    table: dict[str, Any] = {
+        "ids": rows[:CELLS].reshape(RANKS, -1).tolist(),
+        "counters": [rows[CELLS:].min(), rows[CELLS:].max()],
+    }
+    if "large.rows" in theta:
+        by_cell = theta["large.rows"].reshape(-1, RANKS, MAX_STEPS, LARGE_DIM)
+        table["large"] = [by_cell.min(axis=(0, 3)).tolist(), by_cell.max(axis=(0, 3)).tolist()]
     return {"blocks": blocks, "table": table}
 
 
@@ -73,6 +83,7 @@ class Program(logging.Handler):
         self.history = History(folder)
         self.address = address
         self.process = name
+        self.large_keys = np.arange(LARGE_ROWS * self.scenario.servers * self.scenario.has_large_table)
         self.warnings: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -126,13 +137,18 @@ class Program(logging.Handler):
         block = np.zeros(PADDING + scenario.padding)
         block[ORIGIN] = random_id()
         self.record("init", job=name, origin=block[ORIGIN])
+        init = {f"block{number}": block for number in range(scenario.servers)}
+        tables = {"table": ps.Table(1)} if scenario.has_table else {}
+        if scenario.has_large_table:
+            tables["large"] = ps.Table(LARGE_DIM)
+            init |= {"large.keys": self.large_keys, "large.rows": np.zeros((self.large_keys.size, LARGE_DIM))}
         return ps.connect(
             self.address,
             name,
             rank=rank,
             workers=RANKS,
-            init={f"block{number}": block for number in range(scenario.servers)},
-            tables={"table": ps.Table(1)} if scenario.has_table else None,
+            init=init,
+            tables=tables or None,
             steps=steps,
             finished_ok=True,
             repeat=scenario.repeat,
@@ -160,6 +176,9 @@ class Program(logging.Handler):
         if self.scenario.has_table:
             keys = np.append(KEYS[CELLS:], cell)
             gradient["table"] = keys, np.where(keys == cell, -push_id, -1.0)[:, None]
+        if self.scenario.has_large_table:
+            keys = self.large_keys[cell::CELLS]
+            gradient["large"] = keys, np.full((keys.size, LARGE_DIM), -float(push_id))
         return gradient
 
     def stop_at(self, gate: Gate) -> None:

@@ -61,9 +61,11 @@ class Scenario(NamedTuple):
     #: The number of further values on each server. Above 16 MiB, a server copies its snapshots in a thread.
     padding: int
     incidents: list[Incident]
+    #: Whether there is a second table, with more than 16 MiB on each server. Its old rows are then saved on disk.
+    has_large_table: bool = False
 
 
-def draw(seed: int, has_namespaces: bool) -> Scenario:
+def draw(seed: int, has_namespaces: bool, has_large_table: bool = False) -> Scenario:
     """Return the scenario of a seed."""
     rng = random.Random(seed)
     mode = rng.choice(["sync", "sync", "async", "ssp"])
@@ -72,6 +74,9 @@ def draw(seed: int, has_namespaces: bool) -> Scenario:
     if not has_namespaces:
         placement = "local"
     durability = "log" if mode != "sync" and rng.random() < 0.3 else "snapshot"
+    if has_large_table:
+        # Tables do not support the log.
+        durability = "snapshot"
     is_large = servers < 3 and durability != "log" and rng.random() < 0.06
     scenario = Scenario(
         mode=mode,
@@ -79,10 +84,11 @@ def draw(seed: int, has_namespaces: bool) -> Scenario:
         placement=placement,
         durability=durability,
         momentum=rng.choice([0.0, 0.9]),
-        has_table=durability != "log" and rng.random() < 0.6,
+        has_table=durability != "log" and (rng.random() < 0.6 or has_large_table),
         repeat=rng.random() < 0.7,
         padding=2_200_000 if is_large else 1000,
         incidents=[],
+        has_large_table=has_large_table,
     )
     points = ["connect", "step", "step", "step", "last read", "end"]
     incidents = [_draw_incident(rng, scenario, _draw_gate(rng, point)) for point in points]

@@ -78,6 +78,7 @@ def test_a_correct_history_passes() -> None:
         ("bits", lambda read: read["blocks"][1].update(chain=np.nextafter(read["blocks"][1]["chain"], 0))),
         ("mixed", lambda read: read["blocks"].__setitem__(1, theta(STEPS - 1)["blocks"][1])),
         ("mixed", lambda read: read.update(table=theta(STEPS - 1)["table"])),
+        ("mixed", lambda read: read["table"].update(large=[theta(STEPS - 1)["table"]["ids"], read["table"]["ids"]])),
     ],
 )
 def test_a_wrong_theta_is_found(rule: str, change: Callable[[Event], object]) -> None:

@@ -108,7 +108,7 @@ def test_tables_are_checked_too() -> None:
     assert store is not None
     assert store.tables is not None
     assert store.why_unusable() == ""
-    store.tables._rows[0]._rows.values[store.tables.counts["w"] - 1] = np.inf
+    store.tables._rows[0]._store.columns["rows"].values[store.tables.counts["w"] - 1] = np.inf
     assert store.why_unusable() == "table 'w' holds values that are not finite"
 
 

@@ -28,6 +28,7 @@ from paramserver.worker.compute import GradientComputation
 from paramserver.worker.exchange.chunks import block_slices
 from tests.support.server.in_process import Training, at_once
 from tests.support.server.single_process import refusals
+from tests.support.storage.tables import current_contents
 from tests.support.workloads import sparse_tasks
 from tests.support.workloads.table_job import SHARDS, make_job
 
@@ -40,8 +41,8 @@ def of_task(use: str, job: Job) -> Job:
 def tables(training: Training) -> dict[str, dict[int, list[float]]]:
     assert training.controller.store.tables is not None
     found = {}
-    for name, contents in training.controller.store.tables.contents().items():
-        keys, rows, _ = contents.as_rows().in_order()
+    for name, contents in current_contents(training.controller.store.tables).items():
+        keys, rows, _ = contents.as_rows()
         found[name] = dict(zip(keys.tolist(), rows.tolist(), strict=True))
     return found
 
@@ -319,8 +320,8 @@ def test_rows_are_returned_as_requested_and_updated_by_the_push() -> None:
     hand.push(rows=2)
     assert hand.controller.engine.version == 1
     assert hand.controller.store.tables is not None
-    (contents,) = hand.controller.store.tables.contents().values()
-    np.testing.assert_allclose(contents.as_rows().in_order()[1], first - 0.5 * np.array([[1, 2], [3, 4]]))
+    (contents,) = current_contents(hand.controller.store.tables).values()
+    np.testing.assert_allclose(contents.as_rows()[1], first - 0.5 * np.array([[1, 2], [3, 4]]))
     assert hand.rejected == {}
 
 
@@ -385,8 +386,8 @@ def test_training_begins_once_all_initial_rows_have_arrived() -> None:
     hand.begin([9], 5, 6, offset=2)
     assert hand.controller.engine.phase == "train"
     assert hand.controller.store.tables is not None
-    (contents,) = hand.controller.store.tables.contents().values()
-    assert [part.tolist() for part in contents.as_rows().in_order()[:2]] == [[-3, 8, 9], [[1, 2], [3, 4], [5, 6]]]
+    (contents,) = current_contents(hand.controller.store.tables).values()
+    assert [part.tolist() for part in contents.as_rows()[:2]] == [[-3, 8, 9], [[1, 2], [3, 4], [5, 6]]]
     unknown = np.array([7])
     assert (
         hand.controller.store.tables.rows_of(0, unknown) == initial_rows(0, "w", Table(2, 0.5), unknown, np.float64)

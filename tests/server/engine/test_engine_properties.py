@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -130,6 +131,10 @@ class Naive:
             may = [w for w, accepts in self.readers.items() if accepts is None or shard in accepts]
             lost += bool(may) and all(w in self.failed for w in may)
         return lost > (self.policy.backup_workers if self.policy.mode == "sync" and self.initialised else 0)
+
+    def end_without_workers(self) -> str:
+        """A job that lacks only its final loss is done without it."""
+        return "done" if self.is_scoring else "failed"
 
     def clock(self, shard: int) -> int:
         return sum(1 for settled_shard, _ in [*self.counted, *self.missed] if settled_shard == shard)
@@ -267,7 +272,7 @@ class EngineMachine(RuleBasedStateMachine):
         if over:
             assert all(isinstance(e, ev.Refuse) for e in effects)
         elif model.failed > failed and (not model.usable() or model.is_hopeless()):
-            assert model.over == "failed", "nobody is left to do the job"
+            assert model.over == model.end_without_workers(), "nobody is left to do the job"
         self.checking = False
         return effects
 
@@ -672,7 +677,10 @@ class EngineMachine(RuleBasedStateMachine):
         effects = self.feed(ev.Failed(worker, "no such file"))
         ends = [e for e in effects if isinstance(e, ev.End)]
         assert bool(ends) == (not model.usable() or model.is_hopeless())
-        assert all(e.status == "failed" and "no such file" in e.reason and worker in e.reason for e in ends)
+        for end in ends:
+            assert end.status == model.end_without_workers()
+            texts = [e.text for e in effects if isinstance(e, ev.Warn)] if model.is_scoring else [end.reason]
+            assert any("no such file" in text and worker in text for text in texts)
 
     @rule(dt=st.sampled_from([0.5, 4.0, 9.9, 10.0, 25.0]))
     def time_passes(self, dt: float) -> None:
@@ -832,6 +840,20 @@ class EngineMachine(RuleBasedStateMachine):
             self.one_honest_round()
         assert self.model.over == "done", self.engine.waits(self.now)
         assert len(self.model.applied) + len(self.model.missed) == self.model.shards * self.model.total
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_job_that_loses_its_last_worker_during_the_final_loss_is_done(has_failed: bool) -> None:
+    machine = EngineMachine()
+    machine.begin(PolicyChoice("sync", 0, 0, 0), shards=1, total=2, first_term=0, workers=1, started=True, processes=1)
+    while not machine.model.is_scoring:
+        machine.act([(0, "work and pull")])
+    while not machine.model.over:
+        if has_failed:
+            machine.act([(0, "fail")])
+        else:
+            machine.misbehave(position=0, shard=0)
+    assert machine.model.over == "done"
 
 
 def make_job(policy: PolicyChoice, shards: int = 2, steps: int = 5, **stop: Any) -> Job:

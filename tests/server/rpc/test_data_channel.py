@@ -153,9 +153,11 @@ def test_the_move_to_the_data_channel_does_not_wait_for_the_write_ahead_log(clus
         pushing = threads.submit(server.push, theta)
         try:
             status = control.when(lambda s: "training waits" in s.durability)
-            DataChannelWorker(control, program=status.job_id).close()
+            worker = DataChannelWorker(control, program=status.job_id)
         finally:
             resource_limit(control.process.pid, -1)
+        # The limit also applies to the server's log. If it ended while a line fails, the log would get a traceback.
+        worker.close()
         pushing.result()
 
 

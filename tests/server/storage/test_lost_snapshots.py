@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import patch
 
@@ -14,7 +15,7 @@ from paramserver.server.jobs.durability.recovery import replay_log
 from paramserver.server.storage.skipped import KEPT_SKIPPED, skipped_files
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.untrusted_state import keep_only_snapshots, rewrite
-from paramserver.snapshots.files import newest_snapshots, serial_of, snapshot_files, stored_jobs
+from paramserver.snapshots.files import newest_snapshots, read_snapshot, serial_of, snapshot_files, stored_jobs
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError, UnreadableFile
 from paramserver.wire.job.methods import load_nothing
@@ -58,6 +59,64 @@ def test_a_running_server_finds_a_snapshot_again(tmp_path: Path, fault: type) ->
         with fault(newest), pytest.raises(StateError, match=newest.name):
             directory.restorable_ranges()
         assert [each.version for each in directory.restorable_ranges()] == [7, 3]
+
+
+def versions_read(directory: StateDirectory, checks_all: bool) -> tuple[list[int], list[Path]]:
+    """Return the versions that can be restored, and the files that were read in full to find them."""
+    with patch("paramserver.server.storage.state_directory.read_snapshot", wraps=read_snapshot) as read:
+        versions = [each.version for each in directory.restorable_ranges(checks_all)]
+    return versions, [call.args[0] for call in read.call_args_list]
+
+
+def test_a_quick_check_reads_only_the_newest_confirmed_snapshot(tmp_path: Path) -> None:
+    with opened(tmp_path) as directory:
+        older, newest = (directory.save(snapshot(version)).file for version in (3, 7))
+        assert versions_read(directory, checks_all=False) == ([7], [newest])
+        assert versions_read(directory, checks_all=False) == ([7], [])
+        assert versions_read(directory, checks_all=True) == ([7, 3], [newest, older])
+
+
+def test_a_quick_check_reads_past_a_snapshot_that_is_not_confirmed(tmp_path: Path) -> None:
+    with opened(tmp_path) as directory:
+        directory.save(snapshot(1), common=0)
+        confirmed = directory.save(snapshot(3), common=1).file
+        directory.confirm()
+        unconfirmed = directory.save(snapshot(7), common=3).file
+        assert len(snapshot_files(tmp_path)) == 3
+        assert versions_read(directory, checks_all=False) == ([7, 3], [unconfirmed, confirmed])
+
+
+def test_a_quick_check_reads_past_a_damaged_snapshot(tmp_path: Path) -> None:
+    with opened(tmp_path) as directory:
+        older, newest = (directory.save(snapshot(version)).file for version in (3, 7))
+        flip(newest)
+        assert versions_read(directory, checks_all=False) == ([3], [newest, older])
+        assert directory.has_lost_snapshot
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [lambda _: b"", lambda data: data[:8] + b"?" + data[9:], lambda data: data.replace(b'n\\": 3', b'n\\": 9')],
+    ids=["empty", "not JSON", "later version"],
+)
+def test_a_quick_check_notices_a_damaged_header_of_an_older_snapshot(
+    tmp_path: Path, damage: Callable[[bytes], bytes], caplog: pytest.LogCaptureFixture
+) -> None:
+    with opened(tmp_path) as directory:
+        older, newest = (directory.save(snapshot(version)).file for version in (3, 7))
+        older.write_bytes(damage(older.read_bytes()))
+        assert versions_read(directory, checks_all=False) == ([7], [newest, older])
+    assert f"snapshot {older} is damaged" in caplog.text
+
+
+def test_an_older_snapshot_that_was_not_checked_stays_for_a_fallback(tmp_path: Path) -> None:
+    _, newest = save(tmp_path, 3, 7)
+    with opened(tmp_path) as directory:
+        directory.restorable_ranges(checks_all=False)
+        directory.continue_from(Snapshot("j", JOB), 7)
+        directory.set_aside()
+    flip(newest)
+    assert recovered(tmp_path) == (3, ["fallback"])
 
 
 def test_a_missing_snapshot_is_named_and_can_be_put_back(tmp_path: Path) -> None:

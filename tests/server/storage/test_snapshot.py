@@ -16,7 +16,7 @@ from paramserver.server.controller.history import History
 from paramserver.server.engine.engine import Engine
 from paramserver.server.partition.embeddings.tablestore import TableStore
 from paramserver.server.partition.store import Store
-from paramserver.server.storage.snapshot import copy_parameters
+from paramserver.server.storage.snapshot import brief_parameters
 from paramserver.snapshots.parameters import Contents, Parameters
 from paramserver.snapshots.snapshot import Snapshot, parse
 from paramserver.v1 import paramserver_pb2 as pb
@@ -43,13 +43,14 @@ def test_a_restored_job_does_not_keep_the_bytes_of_the_snapshot_in_memory() -> N
         "j",
         submitted,
         engine.state(1.0),
-        copy_parameters(store),
+        brief_parameters(store),
         pb.DatasetStats(rows=3, features=2),
         Moments(3, np.ones(2), np.ones(2)),
         History().columns(),
     )
     data = bytearray(b"".join(saved.pieces("")))
     controller = Controller(parse(memoryview(data)), {}, time.monotonic, 0, load=load_nothing)
+    controller.partition.load_tables()
     gc.collect()
     # Python refuses to resize bytes that an array still refers to.
     data.clear()

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import os
 import resource
+import shutil
 import stat
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from safetensors import safe_open
@@ -16,9 +18,9 @@ from safetensors.numpy import load_file
 
 import paramserver.snapshots.snapshot as snapshot_module
 from paramserver.server.storage.marker import marker_text, read_marker
-from paramserver.server.storage.state_directory import TERMS_PER_START, StateDirectory
+from paramserver.server.storage.state_directory import PARTIAL_FILE, TERMS_PER_START, StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.wire.errors import StateError
+from paramserver.wire.errors import StateError, Unreachable
 from paramserver.wire.limits import KEPT_JOBS
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.support.storage.state_directory import JOB, listing, opened, refused_untouched, snapshot
@@ -59,6 +61,53 @@ def test_a_saved_snapshot_is_restored_bit_for_bit(tmp_path: Path, saved: Snapsho
     found = reopened(tmp_path / "new" / "state")
     assert found is not None
     assert plain(found) == plain(saved)
+
+
+def test_a_snapshot_that_is_written_ahead_counts_only_once_it_is_saved(tmp_path: Path) -> None:
+    with opened(tmp_path / "state") as directory:
+        directory.save(snapshot(3))
+        written = directory.write_pending(snapshot(7), is_cancelled=lambda: False)
+        shutil.copytree(tmp_path / "state", tmp_path / "crashed")
+        with patch.object(StateDirectory, "write_synced", side_effect=AssertionError("written twice")):
+            saved = directory.save(snapshot(7), written=written)
+    assert saved.theta_sha256 == snapshot(7).dense_sha256
+    for folder, version in (("crashed", 3), ("state", 7)):
+        found = reopened(tmp_path / folder)
+        assert found is not None
+        assert plain(found) == plain(snapshot(version))
+    assert not (tmp_path / "state" / PARTIAL_FILE).exists()
+
+
+def test_a_discarded_snapshot_leaves_the_directory_as_it_was(tmp_path: Path) -> None:
+    with opened(tmp_path) as directory:
+        directory.save(snapshot(3))
+        before = listing(tmp_path)
+        directory.write_pending(snapshot(7), is_cancelled=lambda: False)
+        assert listing(tmp_path).keys() - before.keys() == {PARTIAL_FILE}
+        directory.discard_pending()
+        assert listing(tmp_path) == before
+        directory.discard_pending()
+
+
+@pytest.mark.parametrize("pieces", [0, 2])
+def test_a_cancelled_snapshot_is_released_and_leaves_no_file(tmp_path: Path, pieces: int) -> None:
+    with opened(tmp_path) as directory:
+        directory.save(snapshot(3))
+        before = listing(tmp_path)
+        answers = iter([False] * pieces + [True])
+        with patch.object(Snapshot, "release") as release, pytest.raises(Unreachable, match="cancelled"):
+            directory.write_pending(snapshot(7), is_cancelled=answers.__next__)
+        release.assert_called_once()
+        assert listing(tmp_path) == before
+
+
+def test_deleting_an_earlier_job_spares_a_snapshot_that_is_written_ahead(tmp_path: Path) -> None:
+    with opened(tmp_path) as directory:
+        directory.begin(snapshot(1, "earlier"))
+        directory.begin(snapshot(3))
+        written = directory.write_pending(snapshot(7), is_cancelled=lambda: False)
+        directory.remove_job("earlier")
+        assert directory.save(snapshot(7), written=written).version == 7
 
 
 def test_any_reader_of_safetensors_reads_theta_and_its_hash(tmp_path: Path) -> None:

@@ -420,10 +420,10 @@ def test_nothing_is_acknowledged_before_the_first_snapshot_is_durable(
     told = Acknowledgements(training, monkeypatch)
     save = StateDirectory.save
 
-    def late(directory: StateDirectory, snapshot: Snapshot, common: int | None = None) -> Any:
+    def late(directory: StateDirectory, snapshot: Snapshot, *rest: Any) -> Any:
         if snapshot.engine is not None:
             training.let.wait(DEADLINE_S)
-        return save(directory, snapshot, common)
+        return save(directory, snapshot, *rest)
 
     monkeypatch.setattr(StateDirectory, "save", late)
 

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import grpc
 import numpy as np
@@ -20,7 +20,7 @@ from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.partition_service import PartitionService
-from paramserver.server.storage.state_directory import Saved, StateDirectory
+from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, StateError, status_code
 from paramserver.wire.job.schema import Job
@@ -236,7 +236,8 @@ class Servers:
             jobs.persistence.checkpointer = None
         if directory is not None:
             # Its pending writes are lost.
-            directory.save = killed  # type: ignore[method-assign]
+            directory.save = directory.write_pending = killed  # type: ignore[method-assign]
+            directory.discard_pending = lambda: None  # type: ignore[method-assign]
             with directory._writing:
                 directory.close()
         self.start(number)
@@ -349,7 +350,7 @@ class Servers:
                 directory.close()
 
 
-def killed(*_: Any) -> Saved:
+def killed(*_: Any, **_keywords: Any) -> NoReturn:
     """Replace the write of a killed server."""
     raise StateError("killed")
 

@@ -30,7 +30,7 @@ class Disk:
         write, write_all = StateDirectory.write_synced, wal_writer._write_all
 
         def snapshot(partial: Path, pieces: Any) -> str:
-            pieces = [bytes(piece) for piece in pieces]
+            pieces = [memoryview(bytes(piece)) for piece in pieces]
             self.sizes.append(sum(map(len, pieces)))
             self.check(self.sizes[-1])
             assert self.may_write.wait(DEADLINE_S)

@@ -24,6 +24,7 @@ from paramserver.wire.tensors.embeddings import initial_rows, tensor_names
 from paramserver.worker.compute import GradientComputation
 from tests.support.held_out import held_out_scores
 from tests.support.server.in_process import Training, at_once
+from tests.support.storage.tables import current_contents
 
 #: Public data sets that may be present next to the project. The other tests use generated data.
 FOLDERS = [folder / "shared" / "data" for folder in Path(__file__).parents[3].parents[:2]]
@@ -195,7 +196,7 @@ def test_training_matches_a_single_process_reference(use: str, source: str, slop
     for name, value in training.theta.items():
         np.testing.assert_allclose(value, expected[name], rtol=1e-9)
     assert training.controller.store.tables is not None
-    for name, contents in training.controller.store.tables.contents().items():
+    for name, contents in current_contents(training.controller.store.tables).items():
         assert contents.keys.size > 15
         for key, row in zip(contents.keys.tolist(), contents.rows, strict=True):
             np.testing.assert_allclose(row, expected[name][key], rtol=1e-9, atol=1e-14)
@@ -208,8 +209,8 @@ def train(use: str, options: dict[str, Any], data: dict[str, Any], **sections: A
     assert training.controller.store.tables is not None
     assert training.controller.statistics.stats is not None
     theta = training.theta
-    for name, contents in training.controller.store.tables.contents().items():
-        theta |= dict(zip(tensor_names(name), contents.as_rows().in_order()[:2], strict=True))
+    for name, contents in current_contents(training.controller.store.tables).items():
+        theta |= dict(zip(tensor_names(name), contents.as_rows()[:2], strict=True))
     return held_out_scores(job, theta, Encoding(job.data, training.controller.statistics.stats)), theta
 
 

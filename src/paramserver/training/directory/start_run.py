@@ -12,7 +12,7 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.error_text import safe_error_text
 from paramserver.models.loading.file_versions import data_version
 from paramserver.snapshots.files import newest_snapshots, stored_jobs, stored_partitions
-from paramserver.snapshots.parameters import Contents, Parameters
+from paramserver.snapshots.parameters import Contents, Parameters, as_contents
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.training.directory.files import RESULT_FILE, STATE_FOLDER, result_entry
 from paramserver.training.directory.run_origin import ORIGIN_FILE, read_origin
@@ -109,10 +109,13 @@ def _fit_together(snapshots: Sequence[Snapshot]) -> bool:
 
 def _is_like(part: Parameters, first: Parameters) -> bool:
     names = first.optimizer_state.keys()
+    tables = {name: as_contents(table) for name, table in first.tables.items()}
     return (
         _shapes(part.optimizer_state) == dict.fromkeys(names, (part.layout.size,))
         and part.tables.keys() == first.tables.keys()
-        and all(_has_columns(part.tables[name], table.table.dim, table.state) for name, table in first.tables.items())
+        and all(
+            _has_columns(as_contents(part.tables[name]), each.table.dim, each.state) for name, each in tables.items()
+        )
     )
 
 

@@ -326,7 +326,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         if store is None:
             raise NotReady("the parameters are not initialised yet")
         # Nothing trains during this call.
-        part = store.frozen(best and store.best is not None, is_final=True)
+        part = store.frozen(best and store.best is not None, is_brief=True)
         try:
             return whole_theta(store.layout, [part], file), part.version
         except OSError as error:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -197,7 +197,31 @@ def magnitude(arrays: Iterable[Array]) -> float:
     return largest
 
 
-def theta_sha256(theta: Mapping[str, NDArray[Any]]) -> str:
+class StreamedTensor(NamedTuple):
+    """A tensor that may not fit in memory. Its rows arrive in blocks, and can be read once."""
+
+    dtype: np.dtype[Any]
+    shape: tuple[int, ...]
+    blocks: Iterator[Array]
+
+    @classmethod
+    def of(cls, tensor: Array | StreamedTensor) -> StreamedTensor:
+        """Return any tensor in this form."""
+        if isinstance(tensor, StreamedTensor):
+            return tensor
+        values = np.asarray(tensor)
+        rows = np.atleast_1d(values)
+        if not rows.size:
+            return cls(values.dtype, values.shape, iter(()))
+        return cls(values.dtype, values.shape, (rows[block] for block in row_blocks(rows)))
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the values."""
+        return self.dtype.itemsize * math.prod(self.shape)
+
+
+def theta_sha256(theta: Mapping[str, Array | StreamedTensor]) -> str:
     """Return the SHA-256 of named tensors in hexadecimal.
 
     The tensors are hashed in the order of their names (by code point), each as one header line and its values. The
@@ -207,11 +231,9 @@ def theta_sha256(theta: Mapping[str, NDArray[Any]]) -> str:
     """
     digest = hashlib.sha256()
     for name in sorted(theta):
-        values = np.asarray(theta[name])
+        values = StreamedTensor.of(theta[name])
         dtype = values.dtype.newbyteorder("<")
         digest.update(json.dumps([name, dtype.str, list(values.shape)]).encode() + b"\n")
-        if values.size:
-            rows = np.atleast_1d(values)
-            for block in row_blocks(rows):
-                digest.update(np.ascontiguousarray(rows[block], dtype).data)
+        for block in values.blocks:
+            digest.update(np.ascontiguousarray(block, dtype).data)
     return digest.hexdigest()

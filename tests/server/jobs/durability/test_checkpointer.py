@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from paramserver.server.engine import events as ev
-from paramserver.server.storage.snapshot import copy_parameters
+from paramserver.server.storage.snapshot import copy_vectors
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
@@ -47,9 +47,9 @@ def test_snapshots_continue_after_one_failed_copy(
     def copied(*arguments: Any, **keywords: Any) -> Any:
         if not has_memory:
             raise MemoryError("Unable to allocate 191. MiB")
-        return copy_parameters(*arguments, **keywords)
+        return copy_vectors(*arguments, **keywords)
 
-    monkeypatch.setattr("paramserver.server.storage.snapshot.copy_parameters", copied)
+    monkeypatch.setattr("paramserver.server.storage.snapshot.copy_vectors", copied)
     monkeypatch.setattr("paramserver.server.storage.snapshot.is_large", lambda _: is_large)
 
     async def scenario() -> None:
@@ -77,14 +77,14 @@ def test_snapshots_continue_after_one_failed_copy(
 
 
 def test_the_last_theta_is_saved_once_there_is_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    save, is_full = StateDirectory.save, True
+    write, is_full = StateDirectory._write_partial, True
 
-    def saved(directory: StateDirectory, snapshot: Any, common: int | None = None) -> Any:
+    def written(directory: StateDirectory, snapshot: Any, *rest: Any) -> Any:
         if is_full and snapshot.engine is not None:
             raise StateError(f"snapshot in {directory.path}: No space left on device")
-        return save(directory, snapshot, common)
+        return write(directory, snapshot, *rest)
 
-    monkeypatch.setattr(StateDirectory, "save", saved)
+    monkeypatch.setattr(StateDirectory, "_write_partial", written)
 
     class Ended(Saved):
         async def ended(self) -> None:

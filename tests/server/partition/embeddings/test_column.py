@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.server.partition.embeddings.column import HUGE_PAGE_MIN_BYTES, GrowingColumn
+from paramserver.server.partition.embeddings.row_store import RowStore
 
 
 def resident_bytes() -> int:
@@ -28,14 +29,16 @@ def test_values_are_unchanged_when_a_column_grows(sizes: list[int], shape: tuple
     np.testing.assert_array_equal(column.values[:count], expected)
 
 
-def test_compaction_moves_kept_rows_to_the_front_across_blocks() -> None:
-    rows = HUGE_PAGE_MIN_BYTES // 8 * 2 + 17
-    column = GrowingColumn(np.dtype(np.int64))
-    column.reserve(rows)
-    column.values[:rows] = np.arange(rows)
-    kept = np.flatnonzero(np.random.default_rng(0).random(rows) < 0.7)
-    column.keep(kept)
-    np.testing.assert_array_equal(column.values[: kept.size], kept)
+def test_removing_rows_keeps_the_others_across_blocks() -> None:
+    keys = np.arange(HUGE_PAGE_MIN_BYTES // 8 * 2 + 17)
+    store = RowStore({name: GrowingColumn(np.dtype(np.int64)) for name in ("keys", "touched")})
+    store.append({"keys": keys, "touched": -keys})
+    is_kept = np.random.default_rng(0).random(keys.size) < 0.7
+    store.keep_only(is_kept)
+    indices = store.find(keys)
+    assert store.count == np.count_nonzero(is_kept)
+    np.testing.assert_array_equal(indices >= 0, is_kept)
+    np.testing.assert_array_equal(store.columns["touched"].gather(indices[is_kept]), -keys[is_kept])
 
 
 def test_unwritten_capacity_takes_no_memory() -> None:

@@ -10,12 +10,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.server.partition.embeddings import rows as rows_module
-from paramserver.server.partition.embeddings.rows import SWEEPS, EmbeddingTable, EvictionLimits
+from paramserver.server.partition.embeddings.eviction import SWEEPS, EvictionLimits
+from paramserver.server.partition.embeddings.rows import EmbeddingTable
+from paramserver.server.partition.embeddings.undo_log import UndoFile
 from paramserver.server.partition.optimizers import StepInfo, make_optimizer
 from paramserver.server.partition.optimizers.optimizer import Array
+from paramserver.snapshots.parameters import TableVersion
 from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.tensors.embeddings import Table, initial_rows
 from tests.support.oracles.scalar_optimizers import CASES, SCALAR
+from tests.support.storage.tables import contents_of
 
 OPTIMIZERS: list[dict[str, Any]] = [
     {"name": "sgd"},
@@ -32,6 +36,10 @@ TABLE = Table(3, 0.5)
 
 def make(section: dict[str, Any], bounds: EvictionLimits = EvictionLimits()) -> EmbeddingTable:  # noqa: B008
     return EmbeddingTable("t", TABLE, 7, DTYPE, make_optimizer(OptimizerSection(**section)), bounds)
+
+
+def view_of(table: EmbeddingTable) -> TableVersion:
+    return table.view(UndoFile(None, table.nbytes, min_free_bytes=0))
 
 
 class Naive:
@@ -173,18 +181,19 @@ def test_neither_arrival_order_nor_copying_changes_any_bit(monkeypatch: pytest.M
         one = slice(place, place + 1)
         one_by_one.update(keys[one], gradient[one].copy(), StepInfo(1, 0.1))
     copied = make(section, bounds)
-    copied.restore(one_by_one.contents())
+    copied.restore(contents_of(view_of(one_by_one)))
     monkeypatch.setattr(rows_module, "BLOCK_VALUES", 8)
     blocks = make(section, bounds)
-    blocks.restore(at_once.contents())
+    # This one is loaded by its first update, when `at_once` has already changed.
+    blocks.restore(view_of(at_once))
     tables = (at_once, one_by_one, copied, blocks)
     for table in tables:
         # Now some rows must be evicted.
         table.update(keys[100:450], gradient[100:450].copy(), StepInfo(2, 0.1))
-    expected = at_once.contents().as_rows().in_order()
+    expected = contents_of(view_of(at_once)).as_rows()
     assert expected[0].size == 300 - 300 // SWEEPS
     for table in tables[1:]:
-        for found, wanted in zip(table.contents().as_rows().in_order(), expected, strict=True):
+        for found, wanted in zip(contents_of(view_of(table)).as_rows(), expected, strict=True):
             np.testing.assert_array_equal(found, wanted)
 
 
@@ -195,5 +204,6 @@ def test_an_embedding_table_takes_at_most_1_6_times_the_memory_of_its_rows() -> 
     for size in (10_000, 40_000, 47_000, 90_000):
         keys = np.arange(table.count, size)
         table.update(keys, np.zeros((keys.size, 16), DTYPE), StepInfo(1, 0.1))
-        nbytes = table._index._slots.nbytes + sum(column.values[: table.count].nbytes for column in table._columns)
+        store = table._store
+        nbytes = store.index._slots.nbytes + sum(each.values[: table.count].nbytes for each in store.columns.values())
         assert nbytes <= 1.6 * size * 16 * 4

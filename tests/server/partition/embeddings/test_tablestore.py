@@ -22,6 +22,7 @@ from paramserver.wire.tensors.embeddings import Table, initial_rows
 from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.tensors.partitions import partition_of
 from tests.support.oracles.scalar_optimizers import CASES, SCALAR
+from tests.support.storage.tables import current_contents
 
 TABLE = Table(3, 0.5)
 KEYS = np.arange(-10, 20)
@@ -187,10 +188,10 @@ def test_partitioned_tables_together_equal_the_table_of_one_server(partitions: i
                 part.hold(shard, {0: (keys[home == number], gradient[home == number])})
         for store in (whole, *parts):
             store.apply(version, version, [header(s, 2) for s in range(3)])
-    contents = [part.contents()["t"].as_rows().in_order() for part in parts]
+    contents = [current_contents(part)["t"].as_rows() for part in parts]
     keys, rows, versions = (np.concatenate(columns) for columns in zip(*contents, strict=True))
     order = np.argsort(keys)
-    expected = whole.contents()["t"].as_rows().in_order()
+    expected = current_contents(whole)["t"].as_rows()
     np.testing.assert_array_equal(versions[np.argsort(keys)], expected.versions)
     np.testing.assert_array_equal(keys[order], expected[0])
     np.testing.assert_array_equal(rows[order], expected[1])
