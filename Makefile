@@ -173,7 +173,7 @@ kvstore: $(call with) .venv-mxnet/.ready ## compare pull and push with MXNet's K
 large-data: $(call with) ## train on 4 GB from S3 in containers of 750 MB, and kill one; needs Docker and SeaweedFS; see OPTIONS=--help
 	$(BIN)/python -m benchmarks.large_data.containers $(OPTIONS)
 
-large-model: $(call with) ## train a table of 2 GB on servers of 1.5 GB, kill one, and add one; needs Docker; see OPTIONS=--help
+large-model: $(call with) ## train a table of 2 GB on servers of 1 GB, kill one, and add one; needs Docker; see OPTIONS=--help
 	$(BIN)/python -m benchmarks.large_data.model_containers $(OPTIONS)
 
 # The oldest supported protobuf generates the stubs, so that old and new runtimes both accept them.

@@ -163,7 +163,7 @@ def main() -> int:
     """Run the measurements and print them."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--model-mb", type=int, default=2000, help="size of the model")
-    parser.add_argument("--server-memory-mb", type=int, default=1500, help="limit for each server")
+    parser.add_argument("--server-memory-mb", type=int, default=1000, help="limit for each server")
     parser.add_argument("--memory-mb", type=int, default=1000, help="limit for each worker and client")
     parser.add_argument("--servers", type=int, default=4, help="number of servers at first; later there is one more")
     parser.add_argument("--epochs", type=int, default=2, help="a small model needs more, or its job ends too early")
