@@ -12,7 +12,6 @@ import math
 from collections.abc import Sequence
 
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.events import Effect
 from paramserver.server.engine.health.first_loss import FirstLoss
 from paramserver.server.engine.leases import ShardState
 from paramserver.server.engine.stopping import divergence_advice
@@ -70,7 +69,7 @@ class Divergence:
             latest = {number: each for number, each in saved.growth.latest.items() if number < job.server.servers}
             self.growth = saved.growth.model_copy(update={"latest": latest})
 
-    def on_sample(self, engine: EngineView, sample: ev.Sampled, effects: list[Effect]) -> None:
+    def on_sample(self, engine: EngineView, sample: ev.Sampled) -> None:
         """Note the magnitudes on one server."""
         growth = self.growth
         growth.latest[sample.partition] = Magnitudes(gradient=sample.gradient, theta=sample.theta)
@@ -86,9 +85,9 @@ class Divergence:
             growth.overflow_version = sample.version
         elif sample.version > growth.overflow_version and 0 < self._gradient_factor < OVERFLOW_FACTOR:
             growth.overflow_version = 0
-        self.review(engine, effects)
+        self.review(engine)
 
-    def on_not_finite(self, engine: EngineView, seen: ev.NotFiniteSeen, effects: list[Effect]) -> None:
+    def on_not_finite(self, engine: EngineView, seen: ev.NotFiniteSeen) -> None:
         """Decide whether θ is to blame for a value that is not finite."""
         if not self.growth.first.gradient:
             return
@@ -98,9 +97,9 @@ class Divergence:
         has_grown = self._gradient_factor >= OVERFLOW_FACTOR and self._has_theta_grown(OVERFLOW_FACTOR)
         if has_jumped or has_grown or "diverged" in engine.warnings:
             self.growth.overflow_version = engine.version
-            self.review(engine, effects)
+            self.review(engine)
 
-    def after_step(self, engine: EngineView, effects: list[Effect]) -> None:
+    def after_step(self, engine: EngineView) -> None:
         """Review a program whose loss has changed. Other jobs are judged only at their end."""
         if not self._is_program:
             return
@@ -110,16 +109,16 @@ class Divergence:
         is_above = engine.loss > LASTING_FACTOR * max(growth.early_loss, self.first_loss.value)
         growth.high_losses = growth.high_losses + 1 if is_above else 0
         if self.first_loss.is_far_below(engine.loss) or "diverged" in engine.warnings:
-            self.review(engine, effects)
+            self.review(engine)
 
-    def review(self, engine: EngineView, effects: list[Effect], is_final: bool = False) -> None:
+    def review(self, engine: EngineView, is_final: bool = False) -> None:
         """Add or withdraw the warning. `is_final` means that training has stopped, so the loss cannot recover."""
         # A network whose units have all died has small gradients again, but its θ stays huge.
         self.growth.is_explosive = self._is_exploding(engine.loss) or (
             self.growth.is_explosive and self._is_theta_stuck
         )
         if evidence := self._evidence(engine, is_final):
-            engine.warnings.add("diverged", f"{DIVERGED}: {evidence}; {divergence_advice(engine.job)}", effects)
+            engine.warnings.add("diverged", f"{DIVERGED}: {evidence}; {divergence_advice(engine.job)}")
         elif self._has_recovered(engine.loss):
             engine.warnings.withdraw("diverged")
 

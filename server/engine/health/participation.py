@@ -8,7 +8,6 @@ This module imports no grpc, no threading, no time and no random.
 from __future__ import annotations
 
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.events import Effect
 from paramserver.server.engine.placement.ranks import name_ranks
 from paramserver.server.engine.view import EngineView
 from paramserver.wire.job.length import counts_updates
@@ -35,33 +34,33 @@ class Participation:
         #: The notices that were given. They are about the job's speed, and not about its result.
         self._given: set[str] = set()
 
-    def after_step(self, engine: EngineView, effects: list[Effect]) -> None:
+    def after_step(self, engine: EngineView) -> None:
         """Warn if the other ranks have trained for a long time without one that has data."""
-        self._check_absence(engine, min(LONG_SHARE * engine.total_steps, MAX_STEPS), effects)
+        self._check_absence(engine, min(LONG_SHARE * engine.total_steps, MAX_STEPS))
         if "never_pushed" in engine.warnings:
-            _check_missing_ranks(engine, effects)
+            _check_missing_ranks(engine)
 
-    def at_end(self, engine: EngineView, effects: list[Effect]) -> None:
+    def at_end(self, engine: EngineView) -> None:
         """Like `after_step`, for a job that may have ended long before its last step."""
-        self._check_absence(engine, LONG_SHARE * engine.step, effects)
-        _check_missing_ranks(engine, effects)
+        self._check_absence(engine, LONG_SHARE * engine.step)
+        _check_missing_ranks(engine)
 
-    def on_tick(self, engine: EngineView, effects: list[Effect], now: float) -> None:
+    def on_tick(self, engine: EngineView) -> None:
         """Warn of ranks that have not pushed yet, and of a job that cannot reach `train.updates`."""
-        if not _applies(engine) or now < engine.train_started + PATIENCE_S:
+        if not _applies(engine) or engine.context.now < engine.train_started + PATIENCE_S:
             return
         if engine.version >= MIN_STEPS * len(engine.clocks):
-            _check_missing_ranks(engine, effects)
+            _check_missing_ranks(engine)
         present = [shard for shard, state in enumerate(engine.leases.shards) if state.holder is not None]
         are_empty = present and all(engine.clocks[each] and not engine.leases.shards[each].samples for each in present)
-        if engine.job.train.updates and are_empty and now >= self.updated_at + PATIENCE_S:
+        if engine.job.train.updates and are_empty and engine.context.now >= self.updated_at + PATIENCE_S:
             text = (
                 f"the workers have pushed only None for {PATIENCE_S:g} s, so the job stays at {engine.version} of its "
                 f"{engine.job.train.updates} updates. If the data has run out, call stop(), or ask for fewer updates"
             )
-            self._warn_once("empty", text, effects)
+            self._warn_once(engine, "empty", text)
 
-    def _check_absence(self, engine: EngineView, steps: float, effects: list[Effect]) -> None:
+    def _check_absence(self, engine: EngineView, steps: float) -> None:
         if not _applies(engine):
             return
         steps = max(MIN_STEPS, steps)
@@ -71,14 +70,14 @@ class Participation:
                 engine.warnings.withdraw("trained_alone")
         elif _has_ranks(engine):
             self._alone_at_step = engine.step
-            engine.warnings.add("trained_alone", _explain_absence(engine, rank), effects)
+            engine.warnings.add("trained_alone", _explain_absence(engine, rank))
         else:
-            self._warn_once("alone", _explain_absence(engine, rank), effects)
+            self._warn_once(engine, "alone", _explain_absence(engine, rank))
 
-    def _warn_once(self, topic: str, text: str, effects: list[Effect]) -> None:
+    def _warn_once(self, engine: EngineView, topic: str, text: str) -> None:
         if text and topic not in self._given:
             self._given.add(topic)
-            effects.append(ev.Warn(text))
+            engine.context.effects.append(ev.Warn(text))
 
 
 def _absent_rank(engine: EngineView, steps: float) -> int | None:
@@ -92,7 +91,7 @@ def _absent_rank(engine: EngineView, steps: float) -> int | None:
     return None
 
 
-def _check_missing_ranks(engine: EngineView, effects: list[Effect]) -> None:
+def _check_missing_ranks(engine: EngineView) -> None:
     """Warn if θ has had updates, but no push of some ranks has counted."""
     engine.warnings.withdraw("never_pushed")
     if not (_has_ranks(engine) and engine.version):
@@ -111,7 +110,7 @@ def _check_missing_ranks(engine: EngineView, effects: list[Effect]) -> None:
     if missing:
         verb, data = ("has", "its") if len(missing) == 1 else ("have", "their")
         text = f"{name_ranks(missing)} {verb} never {pushed}, so θ has learnt nothing from {data} data{remedy}"
-        engine.warnings.add("never_pushed", text, effects)
+        engine.warnings.add("never_pushed", text)
 
 
 def _applies(engine: EngineView) -> bool:

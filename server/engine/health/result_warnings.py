@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.events import Effect
+from paramserver.server.engine.context import EventContext
 from paramserver.snapshots.engine_state import Topic
 from paramserver.wire.job.states import DIVERGED, FELL_BACK, NO_BETTER_THAN_CONSTANT
 
@@ -28,7 +28,8 @@ class ResultWarnings:
     A warning keeps its text until it is withdrawn, so that a viewer can tell whether it has already shown it.
     """
 
-    def __init__(self, texts: Mapping[Topic, str]) -> None:
+    def __init__(self, texts: Mapping[Topic, str], context: EventContext) -> None:
+        self._context = context
         self.texts = dict(texts)
         #: The topics that the workers have been told of. A warning that comes and goes must not flood their logs.
         self._announced = set(texts)
@@ -36,14 +37,14 @@ class ResultWarnings:
     def __contains__(self, topic: Topic) -> bool:
         return topic in self.texts
 
-    def add(self, topic: Topic, text: str, effects: list[Effect]) -> None:
+    def add(self, topic: Topic, text: str) -> None:
         """Add a warning, unless its text is empty or its topic has one."""
         if not text or topic in self.texts:
             return
         self.texts[topic] = text
         if topic not in self._announced:
             self._announced.add(topic)
-            effects.append(ev.AnnounceWarning(text))
+            self._context.effects.append(ev.AnnounceWarning(text))
 
     def withdraw(self, topic: Topic) -> None:
         """Remove the warning of a topic, if it has one."""

@@ -24,7 +24,6 @@ import math
 from statistics import median
 
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.events import Effect
 from paramserver.server.engine.leases import EXCLUDED_WEIGHT, TIMING_WINDOW, Leases, WorkerState
 from paramserver.server.engine.placement.allocation import Speed, fastest_allocation, round_s, with_fewer_sums
 from paramserver.server.engine.placement.payback import is_repaid
@@ -63,6 +62,7 @@ class Balance:
 
     def __init__(self, job: Job, leases: Leases) -> None:
         self._leases = leases
+        self._context = leases.context
         self._tree = sum_tree(job.data.shards)
         self._by_speed = job.server.balance == "speed"
         #: The lease term when the workers last traded shards.
@@ -77,7 +77,7 @@ class Balance:
         #: Limits preemption to once per round, because the step may be slow on every worker.
         self._last_preempted_version = -1
 
-    def measure(self, worker: WorkerState, turn: Seconds, is_training: bool, now: float) -> None:
+    def measure(self, worker: WorkerState, turn: Seconds, is_training: bool) -> None:
         """Record a worker's turn."""
         per_shard_s = turn.computing / worker.assignment_count
         if worker.loads_data:
@@ -92,9 +92,9 @@ class Balance:
         # Exclude the straggler, but forgive one slow step (it may be compilation) unless the transfer was slow.
         elif worker.preemption_count > 1 or (worker.preemption_count and turn.transfer > worker.preempted_after_s):
             worker.weight = EXCLUDED_WEIGHT
-            worker.retry_at = now + RETRY_FACTOR * worker.preempted_after_s
+            worker.retry_at = self._context.now + RETRY_FACTOR * worker.preempted_after_s
 
-    def choose_fastest_link(self, effects: list[Effect], now: float) -> None:
+    def choose_fastest_link(self) -> None:
         """Give shard 0, whose holder sends the first θ, to a worker with a fast link."""
         leases = self._leases
         holder = self._leases.shards[0].holder
@@ -105,21 +105,21 @@ class Balance:
             return
         fastest = max(leases.candidates(0), key=lambda name: leases.workers[name].bytes_per_s, default=holder)
         if leases.workers[fastest].bytes_per_s > FASTER_LINK_FACTOR * rate and not leases.wastes_reading(0, fastest):
-            leases.move(0, fastest, "which has a faster link", effects, now)
+            leases.move(0, fastest, "which has a faster link")
             leases.shards[0].is_reserved = True
 
-    def redistribute(self, may_trade: bool, effects: list[Effect], now: float) -> bool:
+    def redistribute(self, may_trade: bool) -> bool:
         """Lease out free shards, and let workers trade if `may_trade`. Return whether anything may have changed."""
         leases = self._leases
         previous_term = leases.term
         was_unbalanced = leases.unbalanced
         if was_unbalanced:
-            leases.distribute(effects, now)
+            leases.distribute()
         if may_trade and leases.term != self._last_trade_term:
-            self._trade(effects, now)
+            self._trade()
         return was_unbalanced or leases.term != previous_term
 
-    def _trade(self, effects: list[Effect], now: float) -> None:
+    def _trade(self) -> None:
         """Let workers trade shards so that they send fewer sums (rule 1), if no shard is being computed."""
         leases = self._leases
         if any(shard.busy for shard in leases.shards):
@@ -130,12 +130,13 @@ class Balance:
             moves = [(shard, name) for name in allocation for shard in better[name] if shard not in allocation[name]]
             if self._is_trade_approved or not any(leases.wastes_reading(*move) for move in moves):
                 for shard, name in moves:
-                    leases.move(shard, name, "which can add it to its other shards", effects, now)
+                    leases.move(shard, name, "which can add it to its other shards")
         self._last_trade_term = leases.term
         self._is_trade_approved = False
 
-    def plan(self, engine: EngineView, effects: list[Effect], now: float) -> None:
+    def plan(self, engine: EngineView) -> None:
         """Adapt the weights to the speeds of the workers (rules 2 and 4). Called after every update and at ticks."""
+        now = self._context.now
         if now < self._planned_at + PLAN_INTERVAL_S:
             return
         passed_s = now - self._planned_at
@@ -175,22 +176,22 @@ class Balance:
         self._lost_s += passed_s * (1 - faster_s / current_s)
         if self._leases.reading.is_expensive:
             reading_s = max(self._leases.reading_s(name, shards) for name, shards in faster.items())
-            if not is_repaid(engine, current_s - faster_s, reading_s, now):
+            if not is_repaid(engine, current_s - faster_s, reading_s):
                 return
         if self._lost_s >= self._rebalance_cost_s:
-            self._adopt({name: len(shards) for name, shards in faster.items()}, now)
+            self._adopt({name: len(shards) for name, shards in faster.items()})
             counts = ", ".join(f"{name} {len(shards)}" for name, shards in sorted(faster.items())[:8])
-            effects.append(
+            self._context.effects.append(
                 ev.Rebalanced(f"rounds should take {faster_s:.2g} s instead of {current_s:.2g} s with {counts}")
             )
 
-    def _adopt(self, counts: dict[str, int], now: float) -> None:
+    def _adopt(self, counts: dict[str, int]) -> None:
         workers = self._leases.workers
         # Normalise to a mean weight of 1 per process, which is what new workers get.
         scale = sum(workers[name].processes for name, count in counts.items() if count) / sum(counts.values())
         for name, count in counts.items():
             if not (count or workers[name].is_excluded):
-                workers[name].retry_at = now + RETRY_FACTOR * (self._lost_s + self._rebalance_cost_s)
+                workers[name].retry_at = self._context.now + RETRY_FACTOR * (self._lost_s + self._rebalance_cost_s)
             workers[name].weight = count * scale if count else EXCLUDED_WEIGHT
         self._lost_s = 0.0
         self._leases.approve_moves()
@@ -199,7 +200,7 @@ class Balance:
             self._is_trade_approved = True
             self._last_trade_term = -1
 
-    def preempt_stragglers(self, version: int, effects: list[Effect], now: float) -> None:
+    def preempt_stragglers(self, version: int) -> None:
         """Free the shards of workers that are far behind in the round after `version` (rule 3)."""
         if version == self._last_preempted_version or not self._balances_by_speed():
             return
@@ -226,15 +227,15 @@ class Balance:
         if self._leases.reading.is_expensive:
             limit_s += STRAGGLER_FACTOR * self._leases.reading.shard_s * math.ceil(len(shards) / len(idle))
         for name, worker in late.items():
-            if (took_s := now - worker.assigned_at) > limit_s:
+            if (took_s := self._context.now - worker.assigned_at) > limit_s:
                 reason = f"worker {name} has taken {took_s:.1f} s for what the others can do in {others_s:.2g} s"
-                self._leases.mark_stuck(name, reason, effects, now)
+                self._leases.mark_stuck(name, reason)
                 # Do not count a slow startup against the worker: it says nothing about step times.
                 if worker.assignment_count:
                     worker.preemption_count += 1
                 worker.preempted_after_s = took_s
                 self._last_preempted_version = version
-                effects.append(ev.Rebalanced(reason))
+                self._context.effects.append(ev.Rebalanced(reason))
 
     def _is_reading(self, worker: WorkerState) -> bool:
         """Return whether a worker's turn includes a long read, which another worker would have to repeat."""

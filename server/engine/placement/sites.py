@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.events import Effect
 from paramserver.server.engine.leases import Leases
 from paramserver.snapshots.engine_state import Site
 from paramserver.wire.job.schema import Job
@@ -69,7 +68,7 @@ class Sites:
         if worker in self._site_of:
             self._failures[worker] = kind
 
-    def identify(self, event: ev.Identified, effects: list[Effect]) -> None:
+    def identify(self, event: ev.Identified) -> None:
         """Record the digests of a worker's data. Bar the worker if its rows must not take part."""
         announced = self._site_of.get(event.worker)
         if announced is None or announced.exact or not event.exact or self._leases.workers[event.worker].failure:
@@ -77,8 +76,8 @@ class Sites:
         site = Site(announced.name, event.exact, event.unordered)
         if reason := self._why_barred(site):
             self._leases.workers[event.worker].failure = reason
-            effects.append(ev.BarWorker(event.worker, reason))
-            effects.append(ev.Warn(f"a worker of site {site.name} was refused: {reason}"))
+            self._leases.context.effects.append(ev.BarWorker(event.worker, reason))
+            self._leases.context.effects.append(ev.Warn(f"a worker of site {site.name} was refused: {reason}"))
             return
         self._site_of[event.worker] = site
         if self.chosen:
@@ -109,13 +108,13 @@ class Sites:
                 return ev.Broken(f"site {name}: {self._leases.workers[worker].failure}", self._failures[worker])
         return None
 
-    def warn_of_absences(self, effects: list[Effect]) -> None:
+    def warn_of_absences(self) -> None:
         """At the end of the job, warn of each site that has missed the last steps and has not come back."""
         for number, site in enumerate(self.chosen):
             shard = self._leases.shards[number * self._shards_per_site]
             if shard.missed and shard.holder is None:
                 steps = "step" if shard.missed == 1 else f"{shard.missed} steps"
-                effects.append(ev.Warn(f"site {site.name} was away for the last {steps}"))
+                self._leases.context.effects.append(ev.Warn(f"site {site.name} was away for the last {steps}"))
 
     def describe_incomplete(self) -> str:
         """Describe the sites that the job waits for, and those that have joined."""

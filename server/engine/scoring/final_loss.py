@@ -11,7 +11,7 @@ import math
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.assignments import available_shards
-from paramserver.server.engine.events import Assignment, Effect, Kind
+from paramserver.server.engine.events import Assignment, Kind
 from paramserver.server.engine.health.constant_baseline import explain_no_gain
 from paramserver.server.engine.health.no_progress import waited_s
 from paramserver.server.engine.scoring.scoring_round import ScoringRound, spare_sites
@@ -36,14 +36,15 @@ class FinalLoss:
         # Training is over, so the gradients that are still being computed will be refused.
         self.round.begin(engine.version, may_change=False)
 
-    def assignments(self, engine: EngineView, name: str, now: float) -> list[Assignment]:
+    def assignments(self, engine: EngineView, name: str) -> list[Assignment]:
         """Return the shards that a worker scores next."""
         leases = engine.leases
-        pending = self.round.pending_among(available_shards(engine, name, now))[: leases.workers[name].processes]
+        pending = self.round.pending_among(available_shards(engine, name))[: leases.workers[name].processes]
         return [Assignment(Kind.LOSS, shard, leases.shards[shard].term, engine.clocks[shard]) for shard in pending]
 
-    def is_over(self, engine: EngineView, now: float) -> bool:
+    def is_over(self, engine: EngineView) -> bool:
         """Return whether all shards are scored, or the others are not worth waiting for."""
+        now = engine.context.now
         pending = self.round.pending
         if any(waited_s(engine, shard, now) < 0 for shard in pending):
             return False
@@ -52,18 +53,18 @@ class FinalLoss:
             return True
         return all(waited_s(engine, shard, now) >= PATIENCE_S for shard in pending)
 
-    def result(self, engine: EngineView, effects: list[Effect]) -> float | None:
+    def result(self, engine: EngineView) -> float | None:
         """Return the mean loss over the rows of all shards, infinity if it is not finite; None if any are missing."""
         if self.round.pending:
             shard = min(self.round.pending)
             site = engine.sites.name_of(shard)
             who = f"site {site}" if site else f"the worker of shard {shard}"
-            effects.append(ev.Warn(f"{who} was away when the result was scored, {_CONSEQUENCE}"))
+            engine.context.effects.append(ev.Warn(f"{who} was away when the result was scored, {_CONSEQUENCE}"))
             return None
         parts = [scored.training for scored in self.round.received() if scored.training is not None]
         denominator = sum(part.denominator for part in parts)
         if not all(part.HasField("denominator") for part in parts) or not denominator > 0:
-            effects.append(ev.Warn(NOT_SCORED))
+            engine.context.effects.append(ev.Warn(NOT_SCORED))
             return None
         # Avoid `sum`: the last bits of its result depend on the Python version.
         total = 0.0
@@ -75,5 +76,5 @@ class FinalLoss:
         sums = add_sums(parts)
         if 0 < (constant := constant_loss(sums)) < math.inf:
             self.constant_loss = constant
-        engine.warnings.add("no_gain", explain_no_gain(engine.job, loss, sums), effects)
+        engine.warnings.add("no_gain", explain_no_gain(engine.job, loss, sums))
         return loss

@@ -10,7 +10,7 @@ import math
 from paramserver.server.engine import events as ev
 from paramserver.server.engine import line_search
 from paramserver.server.engine.assignments import available_shards
-from paramserver.server.engine.events import Assignment, Effect, Kind
+from paramserver.server.engine.events import Assignment, Kind
 from paramserver.server.engine.health import failures
 from paramserver.server.engine.scoring.final_loss import NOT_SCORED, FinalLoss
 from paramserver.server.engine.scoring.scoring_round import ScoringRound, spare_sites
@@ -51,22 +51,22 @@ class Scorer:
         """See `Grant.best_version`."""
         return 0 if self._final is None else self._final.best_version
 
-    def add_assignments(self, engine: EngineView, name: str, work: list[Assignment], now: float) -> None:
+    def add_assignments(self, engine: EngineView, name: str, work: list[Assignment]) -> None:
         """Put the scoring that is due in front of a worker's next work."""
         if self._final is not None:
-            scoring = self._final.assignments(engine, name, now)
+            scoring = self._final.assignments(engine, name)
         else:
             scoring = [
                 Assignment(Kind.VALIDATION, shard, engine.leases.shards[shard].term, engine.clocks[shard])
-                for shard in self._shards_to_validate(engine, name, work, now)
+                for shard in self._shards_to_validate(engine, name, work)
             ]
         engine.leases.workers[name].validates = bool(scoring)
         work[:0] = scoring
 
-    def _shards_to_validate(self, engine: EngineView, name: str, work: list[Assignment], now: float) -> list[int]:
+    def _shards_to_validate(self, engine: EngineView, name: str, work: list[Assignment]) -> list[int]:
         worker = engine.leases.workers[name]
         if self.round is not None:
-            return self.round.pending_among(available_shards(engine, name, now))[: worker.processes]
+            return self.round.pending_among(available_shards(engine, name))[: worker.processes]
         if 0 not in worker.shards or self.validation.adds_sums:
             return []
         if not engine.is_finishing:
@@ -78,13 +78,13 @@ class Scorer:
         self._asked_at_step = engine.step
         return [0]
 
-    def advance_final_loss(self, engine: EngineView, effects: list[Effect], now: float) -> bool:
+    def advance_final_loss(self, engine: EngineView) -> bool:
         """Begin or end the final loss of a job that `is_finishing`. Return whether waiting workers now have work."""
         if self._is_final_over:
             return False
         if self._final is not None:
-            if self._final.is_over(engine, now):
-                self.final_loss = self._final.result(engine, effects)
+            if self._final.is_over(engine):
+                self.final_loss = self._final.result(engine)
                 self.constant_loss = self._final.constant_loss
                 self._is_final_over = True
             return False
@@ -95,15 +95,15 @@ class Scorer:
         # With `int8` and `int4`, the server rounds its own θ too. Only `bf16` gives the workers a different one.
         workers_have_result = version == engine.version and engine.job.wire.pull != "bf16"
         self._final = FinalLoss(engine, 0 if workers_have_result else version)
-        self.final_began_at = now
-        effects.append(ev.BeginFinalLoss())
+        self.final_began_at = engine.context.now
+        engine.context.effects.append(ev.BeginFinalLoss())
         return True
 
-    def abandon_final_loss(self, engine: EngineView, reason: str, effects: list[Effect]) -> bool:
+    def abandon_final_loss(self, engine: EngineView, reason: str) -> bool:
         """Give up on the final loss after workers have failed. Return False if training or validation is unfinished."""
         if not engine.is_finishing or self._needs_validation(engine):
             return False
-        effects.append(ev.Warn(f"{NOT_SCORED}: {reason}"))
+        engine.context.effects.append(ev.Warn(f"{NOT_SCORED}: {reason}"))
         self._is_final_over = True
         return True
 
@@ -115,7 +115,7 @@ class Scorer:
         # After early stopping, the result is an earlier θ.
         return engine.cause != "validation" and self.validation.is_unscored(engine.version)
 
-    def on_scores(self, engine: EngineView, scored: ev.Scored, effects: list[Effect], now: float) -> Verdict:
+    def on_scores(self, engine: EngineView, scored: ev.Scored) -> Verdict:
         """Record the scores of θ, unless they are late or duplicates."""
         shard = engine.leases.shards[scored.shard]
         if self._final is not None or scored.training is not None:
@@ -125,7 +125,7 @@ class Scorer:
             return None
         if reason := self._why_invalid(engine, scored):
             refusal = ev.Refuse(scored.worker, scored.shard, scored.step, ev.Code.INVALID, reason, "numbers")
-            return failures.refuse(engine, refusal, effects, now)
+            return failures.refuse(engine, refusal)
         if not engine.policy.has_rounds:
             # The message has the step of its shard, which may be far from the job's.
             scored = scored._replace(step=self._asked_at_step)
@@ -134,7 +134,7 @@ class Scorer:
             self.round.add(scored)
         elif not self.validation.adds_sums and self.validation.expects(scored, engine.version, engine.is_finishing):
             shard.deaths = 0
-            return self._record(engine, scored, None, effects, now)
+            return self._record(engine, scored, None)
         return None
 
     def _why_invalid(self, engine: EngineView, scored: ev.Scored) -> str:
@@ -150,7 +150,7 @@ class Scorer:
             "began the job. Give all workers the same validation data"
         )
 
-    def advance_round(self, engine: EngineView, effects: list[Effect], now: float) -> tuple[bool, Verdict]:
+    def advance_round(self, engine: EngineView) -> tuple[bool, Verdict]:
         """Begin or end the pause in which θ is scored in parts.
 
         Returns:
@@ -162,14 +162,14 @@ class Scorer:
             self.round = ScoringRound(self.validation.shards, engine.leases)
         if self.round.begin(engine.version, may_change=not (engine.policy.has_rounds or engine.is_finishing)):
             return True, None
-        if not self.round.is_complete(spare_sites(engine), engine.deadlines, now):
+        if not self.round.is_complete(spare_sites(engine), engine.deadlines, engine.context.now):
             return False, None
         if self.validation.is_divided and not self.round.has_validation_rows():
             cause = "every row has a weight of 0, an ignored target, or an empty cell for which data.missing drops it"
             return True, ev.Broken(f"{engine.job.data.validation}: there is nothing to score, because {cause}", "data")
-        scored, site_scores = self.round.combine(engine.step, engine.sites, effects)
+        scored, site_scores = self.round.combine(engine.step, engine.sites)
         self.round = None
-        return True, self._record(engine, scored, site_scores, effects, now)
+        return True, self._record(engine, scored, site_scores)
 
     def late_shards(self) -> list[int]:
         """Return the shards that hold up a job which waits for scores."""
@@ -184,9 +184,7 @@ class Scorer:
             return False
         return engine.is_finishing or self.validation.is_due(engine.step)
 
-    def _record(
-        self, engine: EngineView, scored: ev.Scored, site_scores: SiteScores | None, effects: list[Effect], now: float
-    ) -> Verdict:
+    def _record(self, engine: EngineView, scored: ev.Scored, site_scores: SiteScores | None) -> Verdict:
         validation = self.validation
         is_current = scored.version == engine.version
         has_settled = line_search.has_settled(engine)
@@ -199,7 +197,9 @@ class Scorer:
         is_regular = validation.is_due(scored.step) and not has_settled
         is_extra = engine.is_finishing and is_current and not is_regular
         if validation.record(scored, is_extra, site_scores):
-            effects.append(ev.Keep(scored.version, is_extra))
+            engine.context.effects.append(ev.Keep(scored.version, is_extra))
         if engine.job.data.validation:
-            effects.append(ev.Validated(scored, validation.epochs(scored.step), now - engine.train_started))
+            engine.context.effects.append(
+                ev.Validated(scored, validation.epochs(scored.step), engine.context.now - engine.train_started)
+            )
         return None if engine.is_finishing else validation.why_stop()

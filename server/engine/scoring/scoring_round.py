@@ -76,19 +76,21 @@ class ScoringRound:
         """Return whether any row of the validation data has counted."""
         return any(scored.validation.weight for scored in self._received.values() if scored.validation is not None)
 
-    def combine(self, step: int, sites: Sites, effects: list[ev.Effect]) -> tuple[ev.Scored, SiteScores]:
+    def combine(self, step: int, sites: Sites) -> tuple[ev.Scored, SiteScores]:
         """Return the combined validation scores, and the `SiteScores`. Warn of missing sites and scores."""
         assert self._version is not None
         received = self.received()
         validation = {scored.shard: scored.validation for scored in received if scored.validation is not None}
         test = [scored.test for scored in received if scored.test is not None]
         for name in map(sites.name_of, sorted(self.pending)):
-            effects.append(ev.Warn(f"site {name} was away when the model was scored, so some scores lack its rows"))
+            self._leases.context.effects.append(
+                ev.Warn(f"site {name} was away when the model was scored, so some scores lack its rows")
+            )
         if left_out := sorted({name for sums in (*validation.values(), *test) for name in sums.left_out}):
             why = "the model computes them itself, so it is not known how to combine those of several sites"
-            effects.append(ev.Warn(f"the scores {', '.join(left_out)} are left out: {why}"))
+            self._leases.context.effects.append(ev.Warn(f"the scores {', '.join(left_out)} are left out: {why}"))
         if max(auc_error([*validation.values()]), auc_error(test)) > TOLERATED_AUC_ERROR:
-            effects.append(ev.Warn(INEXACT_AUC_WARNING))
+            self._leases.context.effects.append(ev.Warn(INEXACT_AUC_WARNING))
         scores = _scores([*validation.values()])
         loss = scores.pop("loss", math.nan)
         site_scores = SiteScores(_scores(test), {shard: sums.loss for shard, sums in validation.items()})

@@ -1,0 +1,23 @@
+"""The time and the effects of the event that the engine is handling.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+from paramserver.server.engine.events import Effect
+
+
+class EventContext:
+    """All parts of an engine share one context, and `Engine.handle` resets it for each event.
+
+    Code that runs between two events, such as a status query, must not use it: it takes the time as an argument.
+    """
+
+    __slots__ = ("effects", "now")
+
+    def __init__(self, now: float = 0.0) -> None:
+        #: The time of the event, in monotonic seconds.
+        self.now = now
+        #: The effects that the event has caused so far, in order.
+        self.effects: list[Effect] = []
