@@ -17,6 +17,7 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.status import describe
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Phase
 from paramserver.wire.transport.features import FEATURES, PROTOCOL
 from paramserver.wire.transport.framing import decode_server_message, whole
 
@@ -60,7 +61,7 @@ class Crowd:
         """Let the workers send the statistics of the shards and the first θ."""
         run = self.jobs.controller
         assert run is not None
-        while run.engine.phase != "train":
+        while run.engine.phase is not Phase.TRAIN:
             for session in self.sessions:
                 self.work(session)
 

@@ -9,7 +9,7 @@ import math
 import random
 import time
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import grpc
 
@@ -90,71 +90,101 @@ async def work(
     with contextlib.suppress(asyncio.CancelledError):
         if name_timeout_s is None:
             name_timeout_s = NAME_IN_USE_TIMEOUT_S if math.isinf(patience_s) else patience_s
-        await _work_and_reconnect(locate, worker_session, patience_s, name_timeout_s)
+        await _work_and_reconnect(locate, worker_session, _Outage(patience_s, name_timeout_s))
 
 
-async def _work_and_reconnect(
-    locate: Locate, worker_session: Conversation, patience_s: float, name_timeout_s: float
-) -> None:
+async def _work_and_reconnect(locate: Locate, worker_session: Conversation, outage: _Outage) -> None:
     backoff_s = FIRST_BACKOFF_S
-    waiting_since = time.monotonic()
-    reminded_at = waiting_since
-    #: The time of the last attempt at which the worker's name was not refused.
-    name_free_at = waiting_since
-    limit = "without a time limit" if math.isinf(patience_s) else f"for up to {duration(patience_s)}"
-    addresses: Sequence[str]
-    has_ever_joined = False
-    #: Reasons that were logged since the worker last joined. Each is logged once.
-    logged_reasons: set[str] = set()
     while True:
-        joined = False
-        name_clash = None
-        try:
-            addresses = locate()
-        except Unreachable as error:
-            addresses = ()
-            reason = str(error)
-        else:
-            reason, name_clash = await _follow(addresses, worker_session)
-            joined = worker_session.joined
-        now = time.monotonic()
-        where = f" at {','.join(addresses)}" if addresses else ""
-        if joined:
+        attempt = await _connect_and_work(locate, worker_session)
+        outage.record(attempt)
+        if attempt.has_joined:
             backoff_s = FIRST_BACKOFF_S
-            waiting_since = now
-            reminded_at = now
-            has_ever_joined = True
-            logged_reasons.clear()
-        elif name_clash is None:
+        elif attempt.name_clash is None:
             # Check on every attempt, because the server may have been restarted with another key.
-            for address in addresses:
+            for address in attempt.addresses:
                 await asyncio.to_thread(check_key, address)
-        if name_clash is None:
-            name_free_at = now
-        elif now - name_free_at > name_timeout_s:
-            raise name_clash
-        if now - waiting_since > patience_s:
-            if name_clash is not None:
-                raise name_clash
-            if cause := await _likely_cause(addresses):
-                raise Unreachable(f"no server answers{where} for {patience_s:g} s: {cause}")
-            raise Unreachable(f"gave up after {patience_s:g} s: {reason}")
+        await outage.raise_if_too_long(attempt)
+        await outage.report(attempt)
         # Jitter spreads the load when many workers reconnect.
-        delay = backoff_s * random.uniform(0.5, 1.0)
-        # Do not warn at once about a server that may still be starting, or whose address is missing.
-        is_fault = name_clash is not None or (has_ever_joined and bool(addresses))
-        if reason not in logged_reasons and (is_fault or now - waiting_since >= OUTAGE_LOG_DELAY_S):
-            logged_reasons.add(reason)
-            if not is_fault and (cause := await _likely_cause(addresses)):
-                reason = f"no server answers{where}: {cause}"
-            log.warning(
-                "%s; trying again %s", reason, limit if name_clash is None else f"for up to {duration(name_timeout_s)}"
-            )
-        elif now - reminded_at >= REMINDER_INTERVAL_S:
-            reminded_at = now
-            log.warning("still waiting for a server%s after %s", where, duration(now - waiting_since))
-        await asyncio.sleep(delay)
+        await asyncio.sleep(backoff_s * random.uniform(0.5, 1.0))
         backoff_s = min(BACKOFF_FACTOR * backoff_s, MAX_BACKOFF_S)
+
+
+class _Attempt(NamedTuple):
+    """How one attempt to connect and work has ended."""
+
+    #: Empty if the server's address is not known yet.
+    addresses: Sequence[str]
+    has_joined: bool
+    reason: str
+    #: The server's error, if another process has the worker's name.
+    name_clash: Busy | None
+    ended_at: float
+
+    @property
+    def where(self) -> str:
+        """The addresses as a phrase that follows "server"."""
+        return f" at {','.join(self.addresses)}" if self.addresses else ""
+
+
+async def _connect_and_work(locate: Locate, worker_session: Conversation) -> _Attempt:
+    try:
+        addresses = locate()
+    except Unreachable as error:
+        return _Attempt((), has_joined=False, reason=str(error), name_clash=None, ended_at=time.monotonic())
+    reason, name_clash = await _follow(addresses, worker_session)
+    return _Attempt(addresses, worker_session.joined, reason, name_clash, time.monotonic())
+
+
+class _Outage:
+    """The time since the worker was last connected: when to give up, and what to tell the user meanwhile."""
+
+    def __init__(self, patience_s: float, name_timeout_s: float) -> None:
+        self._patience_s = patience_s
+        self._name_timeout_s = name_timeout_s
+        self._began_at = self._reminded_at = time.monotonic()
+        #: The end of the last attempt in which the worker's name was not refused.
+        self._name_free_at = self._began_at
+        self._has_ever_joined = False
+        #: Each reason is logged once in an outage.
+        self._logged_reasons: set[str] = set()
+
+    def record(self, attempt: _Attempt) -> None:
+        """Note how an attempt has ended. If the worker had joined, a new outage begins."""
+        if attempt.has_joined:
+            self._began_at = self._reminded_at = attempt.ended_at
+            self._has_ever_joined = True
+            self._logged_reasons.clear()
+        if attempt.name_clash is None:
+            self._name_free_at = attempt.ended_at
+
+    async def raise_if_too_long(self, attempt: _Attempt) -> None:
+        """Give up if a time limit has passed; see `work` for the errors."""
+        is_overdue = attempt.ended_at - self._began_at > self._patience_s
+        if attempt.name_clash is not None:
+            if is_overdue or attempt.ended_at - self._name_free_at > self._name_timeout_s:
+                raise attempt.name_clash
+        elif is_overdue:
+            if cause := await _likely_cause(attempt.addresses):
+                raise Unreachable(f"no server answers{attempt.where} for {self._patience_s:g} s: {cause}")
+            raise Unreachable(f"gave up after {self._patience_s:g} s: {attempt.reason}")
+
+    async def report(self, attempt: _Attempt) -> None:
+        """Log why an attempt has failed if the reason is new, and otherwise a reminder if one is due."""
+        waited_s = attempt.ended_at - self._began_at
+        # Do not warn at once about a server that may still be starting, or whose address is missing.
+        is_fault = attempt.name_clash is not None or (self._has_ever_joined and bool(attempt.addresses))
+        if attempt.reason not in self._logged_reasons and (is_fault or waited_s >= OUTAGE_LOG_DELAY_S):
+            self._logged_reasons.add(attempt.reason)
+            cause = "" if is_fault else await _likely_cause(attempt.addresses)
+            reason = f"no server answers{attempt.where}: {cause}" if cause else attempt.reason
+            limit_s = self._patience_s if attempt.name_clash is None else self._name_timeout_s
+            limit = "without a time limit" if math.isinf(limit_s) else f"for up to {duration(limit_s)}"
+            log.warning("%s; trying again %s", reason, limit)
+        elif attempt.ended_at - self._reminded_at >= REMINDER_INTERVAL_S:
+            self._reminded_at = attempt.ended_at
+            log.warning("still waiting for a server%s after %s", attempt.where, duration(waited_s))
 
 
 async def _follow(addresses: Sequence[str], worker_session: Conversation) -> tuple[str, Busy | None]:

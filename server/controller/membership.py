@@ -13,6 +13,7 @@ from paramserver.server.partition import delivery
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Phase
 from paramserver.wire.security.printable import printable
 from paramserver.wire.transport.features import required_features
 from paramserver.wire.transport.framing import encode
@@ -100,7 +101,7 @@ def _record_silence(name: str, session: Session | None, timeline: Timeline, sile
 
 def check_sites(engine: Engine, members: Iterable[Session]) -> ev.Broken | None:
     """Return the failure of a new job without sites whose workers are all sites. It would only block the queue."""
-    if engine.phase != "statistics" or engine.job.data.sites:
+    if engine.phase is not Phase.STATISTICS or engine.job.data.sites:
         return None
     sites = [session.join.site for session in members]
     if sites and all(sites):

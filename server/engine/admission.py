@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from paramserver.server.engine.events import Code, GradientHeader, Refuse
 from paramserver.server.engine.view import EngineView
+from paramserver.wire.job.states import Phase
 from paramserver.wire.limits import MAX_PROGRAM_SAMPLES
 from paramserver.wire.tensors.sum_tree import name_of, sum_tree
 
@@ -54,8 +55,8 @@ def check_header(engine: EngineView, header: GradientHeader) -> Refuse | None:
     if reason := _why_invalid(engine, header):
         return Refuse(worker, shard, step, Code.INVALID, reason, "numbers")
     delay = engine.version - header.version
-    limit = engine.policy.max_delay
-    if 0 < limit < delay:
+    if engine.policy.is_too_old(delay):
+        limit = engine.policy.max_delay
         reason = f"the gradient of shard {shard} is {delay} versions old, max_delay is {limit}: compute it again"
         return Refuse(worker, shard, step, Code.STALE, reason)
     return None
@@ -63,7 +64,7 @@ def check_header(engine: EngineView, header: GradientHeader) -> Refuse | None:
 
 def _why_invalid(engine: EngineView, header: GradientHeader) -> str:
     """Return why no correct worker could have sent this header; empty if one could."""
-    if engine.phase != "train":
+    if engine.phase is not Phase.TRAIN:
         return f"the job is in its {engine.phase} phase, not training"
     samples, loss = header.samples, header.loss
     if engine.job.program is not None:

@@ -42,15 +42,14 @@ class Barrier:
         for shard_header in header.shard_headers:
             self.arrived[shard_header.shard] = shard_header
 
-    def is_complete(self, step: int, quorum: int, shards_per_site: int) -> bool:
+    def is_complete(self, step: int, quorum: int | None, shards_per_site: int) -> bool:
         """Return whether the round of `step` can close: no shard is missing, or a quorum has arrived.
 
         Args:
-            quorum: the number of gradients that suffice with backup workers; 0 if every shard is needed.
+            quorum: the number of gradients that suffice with backup workers; None if the job has none.
             shards_per_site: 1 if the job has no sites.
         """
-        has_quorum = 0 < quorum <= len(self.arrived)
-        if not has_quorum:
+        if quorum is None or len(self.arrived) < quorum:
             return step not in self._clocks
         if shards_per_site == 1:
             return True

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from paramserver.server.engine.view import EngineView
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Phase
 
 
 def is_failed_trial(job: Job, previous_loss: float, loss: float) -> bool:
@@ -19,7 +20,7 @@ def is_failed_trial(job: Job, previous_loss: float, loss: float) -> bool:
 
 def must_settle(engine: EngineView) -> bool:
     """Return whether the optimizer has to return to its best θ if training ends now."""
-    is_searching = engine.job.optimizer.uses_line_search and engine.phase == "train" and not engine.is_finishing
+    is_searching = engine.job.optimizer.uses_line_search and engine.phase is Phase.TRAIN and not engine.is_finishing
     return is_searching and engine.version > 0
 
 

@@ -20,12 +20,12 @@ class Policy(NamedTuple):
     may_start: Callable[[int, Sequence[int], int], bool]
     #: Whether the gradients of all shards for one step wait at the barrier and are applied together.
     has_rounds: bool
-    #: Number of gradients that close a round; later ones are superseded. 0 means one from every shard.
-    quorum: int = 0
+    #: With backup workers, this many gradients close a round, and later ones are superseded. Otherwise None.
+    quorum: int | None = None
     #: 1 if the job has no sites. Only complete sites count towards `quorum`.
     shards_per_site: int = 1
-    #: A gradient is refused if it is more than this many versions old; 0 means no limit.
-    max_delay: int = 0
+    #: A gradient is refused if it is more than this many versions old. None if there is no limit.
+    max_delay: int | None = None
     #: Describes the rule that makes a shard wait; empty if shards wait only for their round, or never.
     bound: str = ""
     #: Whether `may_start` depends on clocks other than the shard's own and the slowest.
@@ -34,6 +34,10 @@ class Policy(NamedTuple):
     allows_sums: bool = False
     #: Whether shards may move to faster workers, see `balance`.
     allows_moves: bool = False
+
+    def is_too_old(self, delay: int) -> bool:
+        """Return whether a gradient is refused because θ has advanced by `delay` versions since it was pulled."""
+        return self.max_delay is not None and delay > self.max_delay
 
 
 def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int = 0) -> Policy:
@@ -56,12 +60,13 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
     """
     # A shard that moves loses the residual of the user's compressor.
     allows_moves = methods.compressor is None
+    max_delay = train.max_delay or None
     if methods.consistency is not None:
         bound = f"mode = {train.mode!r} does not let it start"
         return Policy(
             _custom_rule(methods.consistency, train),
             has_rounds=False,
-            max_delay=train.max_delay,
+            max_delay=max_delay,
             bound=bound,
             compares_all=True,
             allows_moves=allows_moves,
@@ -69,7 +74,7 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
     match train.mode:
         case "sync":
             shards_per_site = shards // (sites or shards)
-            quorum = shards - shards_per_site * train.backup_workers if train.backup_workers else 0
+            quorum = shards - shards_per_site * train.backup_workers if train.backup_workers else None
             needs_single = quorum or train.is_robust or train.refuse_norm or methods.compressor is not None
             return Policy(
                 Barrier.may_start,
@@ -83,7 +88,7 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
             return Policy(
                 _within(train.staleness),
                 has_rounds=False,
-                max_delay=train.max_delay,
+                max_delay=max_delay,
                 bound=f"staleness bound {train.staleness}",
                 allows_moves=allows_moves,
             )
@@ -91,7 +96,7 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
             return Policy(
                 lambda _shard, _clocks, _slowest: True,
                 has_rounds=False,
-                max_delay=train.max_delay,
+                max_delay=max_delay,
                 allows_moves=allows_moves,
             )
 

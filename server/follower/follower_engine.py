@@ -19,6 +19,7 @@ from paramserver.server.engine.state import record_of_shard
 from paramserver.snapshots.engine_state import EngineState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Phase
 from paramserver.wire.tensors.sum_tree import Node
 
 
@@ -54,8 +55,8 @@ class FollowerEngine:
     """The state machine of one job on a follower; its leases have terms above `term`."""
 
     def __init__(self, job: Job, term: int = 0) -> None:
-        #: statistics, initialise, train or done.
-        self.phase = "statistics"
+        #: A follower knows only one end, `DONE`.
+        self.phase = Phase.STATISTICS
         self.reason = ""
         self.version = 0
         self.total_steps = 0
@@ -71,14 +72,14 @@ class FollowerEngine:
     @property
     def ended(self) -> bool:
         """Whether the job is over."""
-        return self.phase == "done"
+        return self.phase is Phase.DONE
 
     def state(self) -> EngineState | None:
         """Return what a restart needs; None before the first θ. The coordinator knows the rest."""
-        if self.phase not in ("train", "done"):
+        if self.phase not in (Phase.TRAIN, Phase.DONE):
             return None
         return EngineState(
-            phase="train" if self.phase == "train" else "done",
+            phase=Phase.TRAIN if self.phase is Phase.TRAIN else Phase.DONE,
             reason=self.reason,
             version=self.version,
             shards=tuple(record_of_shard(ShardState(), clock) for clock in self.clocks),
@@ -87,7 +88,7 @@ class FollowerEngine:
 
     def restore(self, state: EngineState) -> None:
         """Continue training from `state`; the coordinator says whether the job is over."""
-        self.phase = "train"
+        self.phase = Phase.TRAIN
         self.version = state.version
         self.total_steps = state.total_steps
         self.clocks = [shard.clock for shard in state.shards]
@@ -95,11 +96,11 @@ class FollowerEngine:
     def prepare(self, total_steps: int) -> None:
         """Expect the first parameters."""
         self.total_steps = total_steps
-        self.phase = "initialise"
+        self.phase = Phase.INITIALISE
 
     def start_training(self) -> list[Effect]:
         """Accept gradients, since the first parameters have arrived."""
-        self.phase = "train"
+        self.phase = Phase.TRAIN
         return self._answer_fetches()
 
     def push(self, header: GradientHeader) -> list[Effect]:
@@ -143,7 +144,7 @@ class FollowerEngine:
                 else:
                     del self._held[applied[0].node]
             case ev.End(_status, reason):
-                self.phase = "done"
+                self.phase = Phase.DONE
                 self.reason = reason
         return [command, *self._answer_fetches()]
 
@@ -156,7 +157,7 @@ class FollowerEngine:
         if not 0 <= shard < len(self._fences):
             reason = f"shard {shard} does not exist; the job has {len(self._fences)}"
             return ev.Refuse(worker, shard, step, Code.INVALID, reason)
-        if self.phase == "done":
+        if self.phase is Phase.DONE:
             return ev.Refuse(worker, shard, step, Code.FENCED, f"the job is over: {self.reason}")
         fence = self._fences[shard]
         clock = self.clocks[shard]
@@ -178,7 +179,7 @@ class FollowerEngine:
             # A late copy must not replace the newer gradient, which the coordinator may already have counted.
             reason = f"computed at version {header.version}, but the gradient of version {held.version} has arrived"
             return ev.Refuse(header.worker, header.shard, header.step, Code.DUPLICATE, reason)
-        if self.phase != "train":
+        if self.phase is not Phase.TRAIN:
             reason = f"the job is in its {self.phase} phase, not training"
         elif header.version > self.version:
             reason = f"computed at version {header.version}, θ is at version {self.version}"
@@ -189,7 +190,7 @@ class FollowerEngine:
     def _answer_fetches(self) -> list[Effect]:
         """Answer the workers whose version is ready."""
         effects: list[Effect] = []
-        if self.phase in ("train", "done"):
+        if self.phase in (Phase.TRAIN, Phase.DONE):
             for worker in [name for name, fetch in self._fetches.items() if fetch.version <= self.version]:
                 del self._fetches[worker]
                 effects.append(SendParameters(worker))

@@ -18,6 +18,7 @@ from paramserver.snapshots.snapshot import Snapshot, versions_compatible
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost
 from paramserver.wire.job.schema import Changed
+from paramserver.wire.job.states import Phase
 
 #: Seconds for which a result stays in memory, because a client first watches the job and then pulls its parameters.
 RESULT_CACHE_TTL_S = 60.0
@@ -91,7 +92,7 @@ class EarlierJobs:
         if self._directory is None or (record := self._job_list.get(job_id)) is None:
             return None
         saved = await asyncio.to_thread(self._directory.read_finished, job_id)
-        if saved is None or saved.engine is None or saved.engine.phase == "train":
+        if saved is None or saved.engine is None or saved.engine.phase is Phase.TRAIN:
             return saved
         # The result from before an extension must not pass for the last one.
         return saved if saved.engine.finished_steps >= record.steps else None
@@ -187,12 +188,12 @@ def _saved_result(
     """Combine a job's last snapshot with the record of its end, which may be newer."""
     state = first.engine
     assert state is not None
-    was_stopped_in_queue = state.phase == "train" and end.status == "stopped" and not record.started_at
-    if was_stopped_in_queue or (state.phase == "done" and end.status != "done"):
+    was_stopped_in_queue = state.phase is Phase.TRAIN and end.status == "stopped" and not record.started_at
+    if was_stopped_in_queue or (state.phase is Phase.DONE and end.status != "done"):
         # The job was queued for more steps but ended before its turn, so report it as stopped.
-        state = state.model_copy(update={"phase": "stopped", "cause": "request", "reason": end.reason})
+        state = state.model_copy(update={"phase": Phase.STOPPED, "cause": "request", "reason": end.reason})
         first = replace(first, engine=state)
-    if state.phase != "train":
+    if state.phase is not Phase.TRAIN:
         outcome = JobOutcome(state.phase, state.reason, cause=state.cause)
     elif end.status == "failed":
         outcome = JobOutcome("failed", end.reason, end.failure)

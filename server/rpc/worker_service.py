@@ -9,7 +9,7 @@ from paramserver.server.rpc.caller import AbortOnError, Context, identity_of
 from paramserver.server.rpc.status import summarise
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
-from paramserver.wire.job.states import enum_name
+from paramserver.wire.job.states import FINAL_PHASES, enum_name
 from paramserver.wire.security.ownership import KeyIdentity
 
 #: Seconds between two reports of a worker.
@@ -24,8 +24,6 @@ UNAWARE_TIMEOUT_S = 60.0
 
 #: Number of recent jobs that still accept output from workers.
 JOBS_ACCEPTING_OUTPUT = 3
-
-_FINAL_STATES = "done", "stopped", "failed"
 
 SERVICE = "paramserver.v1.WorkerService"
 
@@ -56,7 +54,7 @@ class WorkerService(rpc.WorkerServiceServicer):
         )
         if (
             controller is not None
-            and controller.phase not in _FINAL_STATES
+            and controller.phase not in FINAL_PHASES
             and (record := jobs.job_list.get(controller.job_id)) is not None
         ):
             response.job_id = controller.job_id
@@ -65,7 +63,7 @@ class WorkerService(rpc.WorkerServiceServicer):
         record = jobs.job_list.get(request.job_id)
         if record is not None:
             summary = summarise(jobs, record)
-            if enum_name(pb.JobState, summary.state) in _FINAL_STATES:
+            if enum_name(pb.JobState, summary.state) in FINAL_PHASES:
                 response.ended.CopyFrom(pb.JobEnded(job_id=record.job_id, status=summary.state, reason=summary.reason))
         self._note_awareness(request, response)
         return response

@@ -32,6 +32,7 @@ from paramserver.server.storage.wal_writer import Entry, Frames, NewSegment, Sna
 from paramserver.v1.paramserver_pb2 import Wait
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Changed, Job
+from paramserver.wire.job.states import Phase
 from paramserver.wire.transport.framing import Message
 
 log = logging.getLogger(__name__)
@@ -60,7 +61,7 @@ class LoggedEngine(Protocol):
     """The engine of a job, see `Engine`."""
 
     version: int
-    phase: str
+    phase: Phase
     reason: str
 
 
@@ -164,7 +165,7 @@ class WriteAheadLog:
 
     @property
     def _needs_log(self) -> bool:
-        return self._logged_job.engine.phase == "train" and not self._in_rounds
+        return self._logged_job.engine.phase is Phase.TRAIN and not self._in_rounds
 
     def append(self, update: Apply, elapsed_s: float, store: Store) -> None:
         """Log the gradient of an update. Its values must not change until they are on disk."""

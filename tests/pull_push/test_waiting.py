@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.pull_push import step_source
+from paramserver.pull_push import worker_log
 from paramserver.pull_push.calls import Calls
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
@@ -38,7 +38,7 @@ def polls(monkeypatch: pytest.MonkeyPatch) -> list[pb.PollProgramResponse | None
 @pytest.fixture
 def _no_log(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave the stream as the only way to learn of the end."""
-    monkeypatch.setattr(step_source, "OUTAGE_LOG_DELAY_S", math.inf)
+    monkeypatch.setattr(worker_log, "OUTAGE_LOG_DELAY_S", math.inf)
 
 
 def wait_until_joined(caplog: pytest.LogCaptureFixture, times: int) -> None:

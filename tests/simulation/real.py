@@ -17,7 +17,7 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 from paramserver.client.connection import retry
-from paramserver.pull_push import calls, connection, step_source
+from paramserver.pull_push import calls, connection, worker_log
 from paramserver.server.controller import controller
 from paramserver.server.controller.remote import remote_partition as links
 from paramserver.server.engine.engine import Engine
@@ -189,7 +189,7 @@ def surroundings(
         for stub in ("ProgramServiceStub", "ControlServiceStub"):
             put(calls, stub, lambda channel: channel)
         put(connection, "atexit", SimpleNamespace(register=lambda _: None, unregister=lambda _: None))
-        put(step_source.StepSource, "warn", lambda source, message: source._session.on_warning(message))
+        put(worker_log.WorkerLog, "warn", lambda log, message: log._session.on_warning(message))
         put(snapshot, "safe_open", safe_open)
         # Reading the real figures takes a twelfth of the time.
         put(WorkerHost, "memory", lambda _: (0, FREE_BYTES))

@@ -21,6 +21,7 @@ from paramserver.client.privacy import compute_epsilon
 from paramserver.server.partition.noise import Noise
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
+from paramserver.wire.job.states import Phase
 from paramserver.wire.transport.features import required_features
 from tests.support.jobs import make_job
 from tests.support.server.in_process import Training, at_once, read_snapshots
@@ -269,7 +270,7 @@ def test_the_secret_is_erased_from_the_archive_and_after_a_crash(tmp_path: Path)
     job = make_job(privacy={"noise": 2.0}, data={"batch_size": 20, "batch_of": "step"}, train={"steps": 3})
     done = Training(job).finish(at_once).controller.snapshot()
     assert done.engine is not None
-    stopped = replace(done, engine=done.engine.model_copy(update={"phase": "stopped"}))
+    stopped = replace(done, engine=done.engine.model_copy(update={"phase": Phase.STOPPED}))
 
     def files_with_secret() -> list[Path]:
         return [file for file in tmp_path.rglob("*.safetensors") if done.secret.hex().encode() in file.read_bytes()]

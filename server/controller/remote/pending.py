@@ -15,6 +15,7 @@ from paramserver.server.partition.partition import Partition
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
+from paramserver.wire.job.states import Phase
 
 
 class PendingTensors:
@@ -112,7 +113,7 @@ class PendingTensors:
                 # There is no log while the servers roll back to an earlier version.
                 if wal is not None:
                     wal.on_follower_progress(remote.partition, report.logged.safe, report.logged.error)
-            case "initialised" if self._engine.phase == "train":
+            case "initialised" if self._engine.phase is Phase.TRAIN:
                 # Training begins only once every server has reported the parameters of the last worker that was asked.
                 if self._partition.store is not None:
                     self._partition.store.is_whole = False
@@ -129,7 +130,7 @@ class PendingTensors:
                     self._feed(ev.Misbehaved(bad.worker, bad.shard, bad.step, f"{remote.name}: {bad.reason}"))
             case "broken":
                 # If the job is done, the check of its result finds the failure.
-                if self._engine.phase != "done":
+                if self._engine.phase is not Phase.DONE:
                     if self._partition.store is not None:
                         self._partition.store.is_whole = False
                     self._feed(ev.Unusable(f"{remote.name}: {report.broken.reason}"))
@@ -147,7 +148,7 @@ class PendingTensors:
         if not shards or held.term != shards[0].term:
             return
         gradient_id = GradientId(held.shard, held.term, held.step, held.version, len(held.rest_terms))
-        is_stale = 0 < engine.policy.max_delay < engine.version - held.version
+        is_stale = engine.policy.is_too_old(engine.version - held.version)
         is_late = is_stale or held.step < engine.clocks[held.shard]
         if is_late and not self._arrivals.is_here(gradient_id):
             # Ignore the report: this server refuses the gradient anyway, for example because its round has closed.

@@ -11,6 +11,7 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, failure_kind
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Phase
 from paramserver.wire.limits import MAX_STATISTICS_BYTES
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.transport.framing import encode
@@ -29,7 +30,7 @@ class JobStatistics:
 
     def receive(self, worker: str, stats: pb.ShardStats, payload: memoryview, job: Job, engine: Engine) -> ev.Event:
         """Check and keep the statistics of a shard, and return the event for the engine."""
-        is_expected = engine.phase == "statistics" and engine.check(worker, stats.shard, stats.term, 0) is None
+        is_expected = engine.phase is Phase.STATISTICS and engine.check(worker, stats.shard, stats.term, 0) is None
         nbytes = stats.ByteSize() + payload.nbytes
         shards = job.data.shards
         if is_expected and nbytes * shards > MAX_STATISTICS_BYTES:

@@ -15,6 +15,7 @@ from paramserver.server.engine.placement.sites import Sites
 from paramserver.server.engine.policies import slowest_shards
 from paramserver.v1.paramserver_pb2 import Wait
 from paramserver.wire.job.reading import SHOWN_AFTER_S, describe_reading
+from paramserver.wire.job.states import Phase
 from paramserver.wire.logs import duration
 
 #: Maximum number of waits that are explained.
@@ -29,20 +30,20 @@ _LONG_WAIT_S = 60.0
 _MAX_NAMES_LISTED = 4
 
 
-def late_shards(phase: str, shards: Sequence[ShardState], clocks: Sequence[int]) -> list[int]:
+def late_shards(phase: Phase, shards: Sequence[ShardState], clocks: Sequence[int]) -> list[int]:
     """Return the shards that hold the job up, unless it waits for scores."""
-    if phase == "train":
+    if phase is Phase.TRAIN:
         return slowest_shards(clocks)
-    return [shard for shard, state in enumerate(shards) if not state.rows] if phase == "statistics" else [0]
+    return [shard for shard, state in enumerate(shards) if not state.rows] if phase is Phase.STATISTICS else [0]
 
 
-def name_of_work(phase: str, step: int, is_finishing: bool, validates: bool = False) -> str:
+def name_of_work(phase: Phase, step: int, is_finishing: bool, validates: bool = False) -> str:
     """Name the work of a shard at `step`. With `validates`, name the validation before that step."""
     if is_finishing:
         return "the final scoring"
-    if phase == "train":
+    if phase is Phase.TRAIN:
         return f"the validation before step {step}" if validates else f"step {step}"
-    return "the statistics step" if phase == "statistics" else "the first θ"
+    return "the statistics step" if phase is Phase.STATISTICS else "the first θ"
 
 
 def longest_waits(leases: Leases, sites: Sites, late: Sequence[int]) -> list[int]:

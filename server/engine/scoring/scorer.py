@@ -17,7 +17,7 @@ from paramserver.server.engine.scoring.scoring_round import ScoringRound, spare_
 from paramserver.server.engine.scoring.validation import SiteScores, Validation
 from paramserver.server.engine.view import EngineView
 from paramserver.wire.job.schema import HELD_OUT
-from paramserver.wire.job.states import Ending
+from paramserver.wire.job.states import Ending, Phase
 
 #: What scores mean for the job: training is over, it fails, or (None) it continues.
 Verdict = Ending | ev.Broken | None
@@ -180,7 +180,7 @@ class Scorer:
         return list(self.validation.shards)
 
     def _is_round_due(self, engine: EngineView) -> bool:
-        if engine.phase != "train" or not self._needs_validation(engine):
+        if engine.phase is not Phase.TRAIN or not self._needs_validation(engine):
             return False
         return engine.is_finishing or self.validation.is_due(engine.step)
 

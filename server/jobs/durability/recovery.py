@@ -17,7 +17,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import JobError, StateError
 from paramserver.wire.job.methods import Loader
 from paramserver.wire.job.schema import Changed
-from paramserver.wire.job.states import FELL_BACK
+from paramserver.wire.job.states import FELL_BACK, Phase
 
 log = logging.getLogger(__name__)
 
@@ -117,7 +117,7 @@ def check_replayed(record: Record, store: Store | None, engine: LoggedEngine) ->
         StateError: if it has not.
     """
     store_version = None if store is None else store.version
-    if store_version != record.version or engine.version != record.version or engine.phase == "failed":
+    if store_version != record.version or engine.version != record.version or engine.phase is Phase.FAILED:
         raise StateError(
             f"the gradient that made version {record.version} of θ made version {engine.version} when it "
             f"was replayed: {engine.reason or 'it is not the next one'}"

@@ -21,6 +21,7 @@ from paramserver.v1 import pull_push_pb2 as api
 from paramserver.v1.pull_push_pb2_grpc import ParameterServiceServicer
 from paramserver.wire.errors import JobFailed, RequestError, StateError, Unreachable
 from paramserver.wire.job.program import explain_ignored_init, layout_of, why_invalid_push
+from paramserver.wire.job.states import Phase
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
 
 SERVICE = "paramserver.pullpush.v1.ParameterService"
@@ -54,7 +55,7 @@ class ParameterService(ParameterServiceServicer):
             controller = self._programs.running(job_id)
             if controller is not None and _awaits_create(controller, request.rank):
                 self._rank(controller, request.rank, context).initialise(layout, theta)
-                if controller.engine.phase == "failed":
+                if controller.engine.phase is Phase.FAILED:
                     raise JobFailed(controller.engine.reason)
             # Wait until the initial θ is saved, because nobody would resend it after a crash.
             await self._jobs.persistence.until_idle()

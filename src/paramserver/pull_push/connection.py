@@ -6,6 +6,8 @@ import atexit
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Self, SupportsFloat
 
 from numpy.typing import ArrayLike
@@ -23,9 +25,11 @@ from paramserver.pull_push.arrays import (
     write_gradient,
 )
 from paramserver.pull_push.calls import Calls
-from paramserver.pull_push.environment import how_to_rename, is_launched
+from paramserver.pull_push.environment import how_to_rename
+from paramserver.pull_push.push_history import is_same_step
 from paramserver.pull_push.session_thread import SessionThread
-from paramserver.pull_push.step_source import StepSource, is_same_step
+from paramserver.pull_push.step_source import StepSource
+from paramserver.pull_push.worker_log import explain_not_finite
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotFinite, NotReady, ParamserverError, RequestError, RolledBack
 from paramserver.wire.job.program import (
@@ -36,7 +40,6 @@ from paramserver.wire.job.program import (
     why_invalid_push,
 )
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.states import DIVERGED
 from paramserver.wire.tensors.layout import Array, magnitude
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
 from paramserver.worker.program_session import Push, Step
@@ -46,6 +49,31 @@ LAST_PUSH_TIMEOUT_S = 2.0
 
 #: Outside `sync`, `pull` reuses a θ that arrived this recently, so that a tight loop needs one round trip for a step.
 FRESH_S = 0.001
+
+
+class _Stage(Enum):
+    #: The step has arrived, for example because of a pull after the last push, but `steps` has not yielded it yet.
+    ARRIVED = auto()
+    #: The program computes its gradient.
+    COMPUTING = auto()
+    #: The step was lost or the job was stopped, while the program was computing. Its push is dropped.
+    OBSOLETE = auto()
+
+
+@dataclass(slots=True)
+class _OpenStep:
+    """A step that has arrived and is not pushed yet."""
+
+    #: After a reconnection, the server assigns the same step again, which then replaces this one.
+    step: Step
+    stage: _Stage = _Stage.ARRIVED
+    #: When `steps` yielded it.
+    began_at: float = 0.0
+    #: The version of θ at its first pull, which decides its staleness; None before that pull.
+    pulled_version: int | None = None
+    #: The tensors of `Job.pushed_as_values` at its first pull. Later pulls return the same values, so that each pushed
+    #: change refers to a single old value.
+    old_values: dict[str, Array] = field(default_factory=dict)
 
 
 class Connection:
@@ -84,24 +112,18 @@ class Connection:
         #: The hash of rank 0's `init`; empty for other workers.
         self._init_sha256 = session.identity.init_sha256 if rank == 0 else ""
         self._may_repeat = may_repeat
+        self._waits_for_outcome = not may_repeat or job.server.durability == "log"
+        #: Whether θ stays the same between two pushes, unless a server crashes.
+        self._has_fixed_theta = job.train.mode == "sync" and not job.train.backup_workers
         #: The keys of the last pull from each table. A push usually has the same ones.
         self._pulled_keys: dict[str, DistinctKeys] = {}
         #: The rows of the last pull from each table.
         self._pulled_rows: dict[str, Array] = {}
         label = f"job {name}" if rank is None else f"job {name}, rank {rank}"
         self._source = StepSource(calls, session, job_id, job, label, self._step_number, may_repeat)
-        #: The step that has arrived and is not pushed yet.
-        self._step: Step | None = None
-        #: When `steps` yielded `_step`; None if it has not.
-        self._yielded_at: float | None = None
-        #: The version of θ at the first pull of `_step`, which decides its staleness; None before that pull.
-        self._pulled_version: int | None = None
+        self._log = self._source.log
+        self._open_step: _OpenStep | None = None
         self._pushed_as_values = job.pushed_as_values(self._tensor_order)
-        #: The `_pushed_as_values` tensors at the step's first pull. Later pulls in the step return the same values,
-        #: so that each pushed change refers to a single old value.
-        self._old_values: dict[str, Array] = {}
-        #: Whether `_step` was lost during a pull, or the job was stopped. Its push is dropped.
-        self._is_obsolete = False
         #: In mode sync, the version of what was pulled since the last push; None if nothing was.
         self._returned_version: int | None = None
         self._has_looped = self._has_finished = self._is_closed = False
@@ -139,44 +161,42 @@ class Connection:
             RolledBack: with `repeat=False`, instead of going back. `pull`, `push` and `close` can raise it too.
         """
         if self._has_finished:
-            self._source.warn("steps() yields nothing after the job's end. For several epochs, use one longer loop")
+            self._log.warn("steps() yields nothing after the job's end. For several epochs, use one longer loop")
         if not self._has_looped:
             self._begin_loop()
-        while (step := self._current_step()) is not None:
-            number = self._step_number(step.assignment)
-            if self._yielded_at is not None:
+        while (current := self._current_step()) is not None:
+            assignment = current.step.assignment
+            number = self._step_number(assignment)
+            if current.stage is not _Stage.ARRIVED:
                 raise RequestError(f"step {number} was not pushed. {NO_DATA_ADVICE}")
-            self.rank = step.assignment.shard
-            self._yielded_at = time.perf_counter()
-            self._pulled_version = None
-            self._old_values = {}
+            self.rank = assignment.shard
+            current.stage = _Stage.COMPUTING
+            current.began_at = time.perf_counter()
             yield number
         self._has_finished = True
-        self._forget_pulls()
+        self._returned_version = None
+        self.is_withdrawn = False
 
     def _begin_loop(self) -> None:
-        step = self._current_step()
+        current = self._current_step()
         self._has_looped = True
         self._warn_of_ignored_init()
-        if step is None:
+        if current is None:
             return
+        step = current.step
         if step.assignment.step or (step.version and not self._has_rank):
-            number = self._step_number(step.assignment)
-            verb = "continuing" if self._has_rank else "joining the run"
-            # `launch` prints this advice once, so restarted ranks do not repeat it.
-            advice = "" if is_launched() else f". To start a new run instead, {how_to_rename()}"
-            self._source.warn(f"{verb} at step {number}{advice}")
+            self._log.warn_of_late_start(step.assignment, self._has_rank)
         if not step.is_in_round:
             # Request the step again with a fresh θ: its θ may have gone stale while the program loaded its data.
             self._source.give_back(step)
-            self._step = None
+            self._open_step = None
 
     def _warn_of_ignored_init(self) -> None:
         """Warn rank 0 if the job began with another θ: that of another rank, or of the program before an edit."""
         if self._init_sha256:
             progress = self._source.end or self._calls.poll_with_retries(self._job_id, ())
             if progress.init_sha256 not in ("", self._init_sha256):
-                self._source.warn(explain_ignored_init(self._job, how_to_rename()))
+                self._log.warn(explain_ignored_init(self._job, how_to_rename()))
 
     def pull(self, rows: Mapping[str, ArrayLike] | None = None) -> dict[str, Array]:
         """Return a copy of θ: in mode sync that of the step, and otherwise the current one.
@@ -200,11 +220,7 @@ class Connection:
             RolledBack: between steps, if θ has gone back since the previous pull. You can catch this and pull again.
         """
         if rows is None:
-            step = None if self._source.end is not None else self._step_with_current_theta()
-            theta, version = self._result() if step is None else (step.theta, step.version)
-            self._check_version(version)
-            if step is not None and self._yielded_at is not None:
-                theta = theta | self._keep_old_values(step)
+            theta = self._pull_dense()
             return {name: theta[name].copy() for name in self._tensor_order}
         wanted = parse_row_keys(rows)
         check_names("table", wanted, self._tables)
@@ -213,9 +229,68 @@ class Connection:
         self._pulled_rows |= pulled
         return pulled
 
+    def _pull_dense(self) -> Mapping[str, Array]:
+        current = None if self._source.end is not None else self._current_step()
+        step = None if current is None else self._with_current_theta(current)
+        if current is None or step is None:
+            theta, version = self._result()
+            self._check_version(version)
+            return theta
+        self._check_version(step.version)
+        if current.stage is _Stage.COMPUTING and self._pushed_as_values:
+            return step.theta | self._keep_old_values(current)
+        return step.theta
+
+    def _with_current_theta(self, current: _OpenStep) -> Step | None:
+        """Return the step whose θ a pull gets; None if the job has ended. Outside rounds, that θ is the newest."""
+        step: Step | None = current.step
+        if current.step.is_in_round or current.stage is _Stage.OBSOLETE:
+            return step
+        if time.perf_counter() >= current.step.arrived_at + FRESH_S and not self._source.refresh(current.step):
+            step = self._source.offered_step()
+            self._replace_step(current, step)
+        if current.stage is _Stage.COMPUTING and current.pulled_version is None:
+            current.pulled_version = current.step.version
+        return step
+
+    def _keep_old_values(self, current: _OpenStep) -> dict[str, Array]:
+        if self._pushed_as_values and not current.old_values:
+            current.old_values = {name: current.step.theta[name].copy() for name in self._pushed_as_values}
+        return current.old_values
+
+    def _pull_rows(self, wanted: Mapping[str, DistinctKeys]) -> dict[str, Array]:
+        keys = {name: wanted[name].keys if name in wanted else NO_KEYS for name in self._tables}
+        while (current := self._current_step()) is not None:
+            # The program must still finish an obsolete step, so it gets the rows of the step that follows.
+            step = self._source.offered_step() if current.stage is _Stage.OBSOLETE else current.step
+            if step is None:
+                break
+            if (rows := self._source.pull_rows(step, keys)) is not None:
+                self._check_version(step.version)
+                return rows
+            # That step is lost too.
+            if current.stage is _Stage.OBSOLETE:
+                self._source.next_step()
+            else:
+                self._replace_step(current, self._source.offered_step())
+        rows, version = self._calls.read_rows(self._job_id, wanted)
+        if version != self._result()[1]:
+            raise JobFailed("the job has continued since this loop ended: get its current rows with ps.read")
+        self._check_version(version)
+        return rows
+
+    def _replace_step(self, lost: _OpenStep, offered: Step | None) -> None:
+        """Continue after a lost connection. A rank usually gets its step again, so the program need not notice."""
+        is_computing = lost.stage is _Stage.COMPUTING
+        if offered is not None and (not is_computing or is_same_step(offered.assignment, lost.step.assignment)):
+            lost.step = offered
+            self._source.next_step()
+        elif is_computing:
+            lost.stage = _Stage.OBSOLETE
+
     def _check_version(self, version: int) -> None:
         """Tell the program if it is about to get a different version of θ from the one that it last pulled."""
-        if self._job.train.mode != "sync" or self._job.train.backup_workers:
+        if not self._has_fixed_theta:
             return
         earlier = self._returned_version
         self._returned_version = version
@@ -224,17 +299,13 @@ class Connection:
         if version > earlier and self._has_rank:
             # θ advances without a rank only if `set` has added backup workers.
             return
-        if self._yielded_at is None:
+        if self._open_step is None or self._open_step.stage is _Stage.ARRIVED:
             self._returned_version = None
             raise RolledBack(
                 f"θ has changed from version {earlier} to {version} between two pulls, because a server has crashed, "
                 "so their values do not belong together. To validate or save safely, call server.checkpoint() first"
             )
         self.is_withdrawn = True
-
-    def _forget_pulls(self) -> None:
-        self._returned_version = None
-        self.is_withdrawn = False
 
     def checkpoint(self) -> bool:
         """Make the servers save θ now, and return False if a crash has already undone the θ that `pull` returns.
@@ -243,64 +314,17 @@ class Connection:
         server crashes. Call this before you validate or save a model with tables. If no snapshot can be written,
         because of the job's durability, the disk or the role of your key, this returns True but guarantees nothing.
         """
-        step = self._current_step()
-        if step is None:
+        current = self._current_step()
+        if current is None:
             return not self.is_withdrawn
-        if self._is_obsolete:
+        if current.stage is _Stage.OBSOLETE:
             return False
         try:
-            return self._calls.checkpoint(self._job_id) >= step.version
+            return self._calls.checkpoint(self._job_id) >= current.step.version
         except (NotReady, JobFailed):
             return False
         except RequestError:
             return True
-
-    def _keep_old_values(self, step: Step) -> dict[str, Array]:
-        self._old_values = self._old_values or {name: step.theta[name].copy() for name in self._pushed_as_values}
-        return self._old_values
-
-    def _step_with_current_theta(self) -> Step | None:
-        """Return a step whose θ is current; None if the job has ended."""
-        step = self._current_step()
-        if step is None or step.is_in_round or self._is_obsolete:
-            return step
-        newest = step if time.perf_counter() < step.arrived_at + FRESH_S else self._source.refresh(step)
-        if newest is None:
-            self._is_obsolete = True
-            return None
-        if newest is not step:
-            self._replace_step(step, newest)
-        if self._pulled_version is None and self._yielded_at is not None:
-            self._pulled_version = newest.version
-        return newest
-
-    def _replace_step(self, obsolete: Step, offered: Step | None) -> None:
-        """Continue after a lost connection. A rank usually gets its step again, so the program need not notice."""
-        if offered is not None and (self._yielded_at is None or is_same_step(offered.assignment, obsolete.assignment)):
-            self._step = self._source.next_step()
-        else:
-            self._is_obsolete = True
-
-    def _pull_rows(self, wanted: Mapping[str, DistinctKeys]) -> dict[str, Array]:
-        keys = {name: wanted[name].keys if name in wanted else NO_KEYS for name in self._tables}
-        while (step := self._current_step()) is not None:
-            # The program must still finish an obsolete step, so it gets the rows of the step that follows.
-            if self._is_obsolete and (step := self._source.offered_step()) is None:
-                break
-            if (rows := self._source.pull_rows(step, keys)) is not None:
-                self._check_version(step.version)
-                return rows
-            if self._is_obsolete:
-                self._source.next_step()
-            elif self._yielded_at is None:
-                self._step = None
-            else:
-                self._replace_step(step, self._source.offered_step())
-        rows, version = self._calls.read_rows(self._job_id, wanted)
-        if version != self._result()[1]:
-            raise JobFailed("the job has continued since this loop ended: get its current rows with ps.read")
-        self._check_version(version)
-        return rows
 
     def push(self, gradient: Named | None, samples: int = 1, loss: SupportsFloat | None = None) -> None:
         """Send the gradient of the current step. You may change its arrays as soon as this returns.
@@ -321,55 +345,53 @@ class Connection:
             ModelError: if a name, a shape or a type is wrong, or a value is not finite. You can then push again.
             RequestError: if the step was already pushed, or the call is outside the loop.
         """
-        step = self._step
-        yielded_at = self._yielded_at
-        if step is None or yielded_at is None:
-            self._check_open()
-            raise RequestError("there is no step to push: call push once in each pass of `for step in server.steps()`")
-        if reason := why_invalid_push(step.job, 0 if gradient is None else 1, loss is not None):
-            raise RequestError(reason)
-        if self._is_obsolete:
+        current = self._step_to_push(gradient is None, loss is not None)
+        if current.stage is _Stage.OBSOLETE:
             if self._source.end is None:
-                number = self._step_number(step.assignment)
-                self._source.warn(
-                    f"the push of step {number} does not count, because the server has withdrawn the step"
-                )
-            self._step = None
-            self._yielded_at = None
-            self._is_obsolete = False
-            self._forget_pulls()
+                self._log.warn_of_withdrawn_step(current.step.assignment)
+            self._close_step()
             return
-        if gradient is not None:
-            gradient = by_name("the gradient", gradient)
-        version = step.version if self._pulled_version is None else self._pulled_version
+        named = None if gradient is None else by_name("the gradient", gradient)
+        version = current.step.version if current.pulled_version is None else current.pulled_version
+        old_values = self._keep_old_values(current)
+        step: Step | None = current.step
         while step is not None:
             try:
                 copied, wanted = write_gradient(
-                    gradient, samples, loss, step.buffer, self._tables, self._pulled_keys, self._keep_old_values(step)
+                    named, samples, loss, step.buffer, self._tables, self._pulled_keys, old_values
                 )
             except NotFinite as error:
-                raise NotFinite(f"{error}. {self._report_not_finite(step, error)}") from None
-            self._step = self._yielded_at = None
-            self._forget_pulls()
-            self._source.push(step, Push(copied, wanted, min(version, step.version), time.perf_counter() - yielded_at))
-            if self._may_repeat and self._job.server.durability != "log":
+                raise self._with_advice(error, step) from None
+            self._close_step()
+            computing_s = time.perf_counter() - current.began_at
+            self._source.push(step, Push(copied, wanted, min(version, step.version), computing_s))
+            if not self._waits_for_outcome:
                 return
+            # If the gradient is lost, send it again, so that the program need not repeat the step.
             self._source.wait_until_confirmed()
             step = self._source.repeated_step(step)
 
-    def _report_not_finite(self, step: Step, error: NotFinite) -> str:
-        """Let the server judge whether a value that is not finite is an overflow, and return advice for the user."""
+    def _step_to_push(self, is_empty: bool, has_loss: bool) -> _OpenStep:
+        """Return the step that the program has computed; raise `RequestError` if it may not push."""
+        current = self._open_step
+        if current is None or current.stage is _Stage.ARRIVED:
+            self._check_open()
+            raise RequestError("there is no step to push: call push once in each pass of `for step in server.steps()`")
+        if reason := why_invalid_push(current.step.job, 0 if is_empty else 1, has_loss):
+            raise RequestError(reason)
+        return current
+
+    def _close_step(self) -> None:
+        self._open_step = None
+        self._returned_version = None
+        self.is_withdrawn = False
+
+    def _with_advice(self, error: NotFinite, step: Step) -> NotFinite:
+        """Let the server judge whether a value that is not finite is an overflow, and add advice to the error."""
         theta = magnitude([*step.theta.values(), *self._pulled_rows.values()])
         seen = pb.NotFinite(theta=theta, is_infinite=isinstance(error, InfiniteValue))
-        progress = self._calls.poll(self._job_id, not_finite=seen) or pb.PollProgramResponse()
-        for text in progress.warnings:
-            if text.startswith(DIVERGED):
-                return f"Nothing was pushed, and {text}"
-        advice = "Nothing was pushed. Check this step's data for NaN, and your code for log(0) or a division by 0"
-        if not step.version:
-            return advice
-        rate = "" if self._job.optimizer.uses_line_search else ", or lower learning_rate"
-        return f"{advice}. If both are right, scale the features{rate}"
+        progress = self._calls.poll(self._job_id, not_finite=seen)
+        return NotFinite(f"{error}. {explain_not_finite(self._job, step.version, progress)}")
 
     def stop(self, reason: str = "") -> None:
         """End the job for all workers, after this worker's last push, and wait until the result is saved.
@@ -385,23 +407,25 @@ class Connection:
 
     def _stop(self, reason: str, leaving_rank: int | None) -> None:
         if self._source.end is None:
-            progress = self._calls.poll_with_retries(self._job_id, self._source.pushed_shards)
+            progress = self._calls.poll_with_retries(self._job_id, self._source.pushes.shards)
             is_running = progress.state not in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED)
             if is_running and (lost := self._describe_lost_pushes(progress)):
                 error_class = JobFailed if self._may_repeat else RolledBack
                 raise error_class(f"{lost}. So the job is not stopped: run this worker again")
         self._source.stop_and_wait(lambda: self._calls.stop(self._job_id, reason, leaving_rank), leaving_rank is None)
         # Drop any push that the rest of the loop body still makes.
-        self._is_obsolete = True
+        if self._open_step is not None and self._open_step.stage is _Stage.COMPUTING:
+            self._open_step.stage = _Stage.OBSOLETE
 
     def _describe_lost_pushes(self, progress: pb.PollProgramResponse) -> str:
         clocks = dict(progress.clocks)
         if not self._has_rank and self._job.train.mode == "sync":
             # Do not count the open round as lost: its pushes may still be in flight, and any worker can repeat them.
             clocks = {shard: clock + 1 for shard, clock in clocks.items()}
-        if not (lost := self._source.describe_lost_pushes(clocks)):
+        if not (lost := self._source.pushes.describe_lost(clocks)):
             return ""
-        return f"the server has lost {lost} in a crash, and θ {self._source.describe_rollback(progress.rollback)}"
+        rollback = self._source.pushes.describe_rollback(progress.rollback)
+        return f"the server has lost {lost} in a crash, and θ {rollback}"
 
     def close(self) -> None:
         """Leave the job, as the end of the `with` block does."""
@@ -415,8 +439,8 @@ class Connection:
                 self._warn_of_ignored_init()
             elif not self._has_rank or ranks_may_leave(self._job):
                 self._warn_on_leaving()
-            elif (step := self._current_step()) is not None:
-                self._stop(f"rank {self.rank} left its loop before step {step.assignment.step}", self.rank)
+            elif (current := self._current_step()) is not None:
+                self._stop(f"rank {self.rank} left its loop before step {current.step.assignment.step}", self.rank)
         finally:
             self._release()
 
@@ -426,13 +450,13 @@ class Connection:
             return
         # Leave first, because the server judges the loss when the last worker has left.
         self._source.leave()
-        progress = self._calls.poll(self._job_id, self._source.pushed_shards)
+        progress = self._calls.poll(self._job_id, self._source.pushes.shards)
         if progress is not None:
-            self._source.warn_once(progress.warnings)
+            self._log.warn_once(progress.warnings)
         if self._job.server.durability == "log":
             return
         if progress is None:
-            self._source.warn("the server does not answer. If it has crashed, the pushes since its snapshot are lost")
+            self._log.warn("the server does not answer. If it has crashed, the pushes since its snapshot are lost")
         elif lost := self._describe_lost_pushes(progress):
             self._source.report_rollback(lost)
 
@@ -458,7 +482,7 @@ class Connection:
 
     def _release(self, reason: str = "") -> None:
         self._is_closed = True
-        self._step = None
+        self._open_step = None
         atexit.unregister(self._abort)
         held_jobs.release(self)
         self._source.close(reason)
@@ -470,14 +494,14 @@ class Connection:
         # The program may have handed the connection to another thread.
         held_jobs.hold(self, self._job_id)
 
-    def _current_step(self) -> Step | None:
+    def _current_step(self) -> _OpenStep | None:
         """Return the step that is not pushed yet, or else wait for the next; None if the job has ended."""
         self._check_open()
         if self._source.end is not None:
             return None
-        if self._step is None:
-            self._step = self._source.next_step()
-        return self._step
+        if self._open_step is None and (step := self._source.next_step()) is not None:
+            self._open_step = _OpenStep(step)
+        return self._open_step
 
     def _result(self) -> tuple[dict[str, Array], int]:
         result = self._source.result

@@ -23,6 +23,7 @@ from paramserver.system.file_writer import ScratchFile, cache_folder
 from paramserver.system.sockets import raise_descriptor_limit
 from paramserver.wire.errors import JobError, StateError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Phase
 from paramserver.wire.progress import reading
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.tensors.partitions import partition_layouts, partition_of, rows_by_partition
@@ -89,7 +90,7 @@ def repartition(snapshots: Sequence[Snapshot], partitions: int, folder: Path | N
 
 def _follower_state(state: EngineState, job: Job) -> EngineState:
     return EngineState(
-        phase="train" if state.phase == "train" else "done",
+        phase=Phase.TRAIN if state.phase is Phase.TRAIN else Phase.DONE,
         reason=state.reason,
         # Followers never get the last version of a line search, see `versions_compatible`.
         version=min(state.version, state.finished_steps) if job.optimizer.uses_line_search else state.version,

@@ -27,6 +27,7 @@ from paramserver.system.mapped_files import Content, mapping_of, range_in
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, StateError, UnreadableFile
 from paramserver.wire.job.schema import Changed, Job
+from paramserver.wire.job.states import Phase
 from paramserver.wire.limits import MAX_READABLE_HEADER_BYTES
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Table, initial_rows_metadata, tensor_names, versions_name
@@ -81,7 +82,7 @@ class Snapshot:
     @property
     def erases_secret(self) -> bool:
         """Whether this is a private job that is done. No step is ever repeated then, so nothing needs its secret."""
-        return self.job.privacy is not None and self.engine is not None and self.engine.phase == "done"
+        return self.job.privacy is not None and self.engine is not None and self.engine.phase is Phase.DONE
 
     @property
     def version(self) -> int:

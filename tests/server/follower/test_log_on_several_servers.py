@@ -32,6 +32,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import BUILT_IN, load_nothing
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Phase
 from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.tensors.partitions import divide
 from tests.support.storage.state_directory import JOB, snapshot
@@ -144,7 +145,7 @@ def test_a_version_is_durable_when_it_is_on_all_disks(tmp_path: Path) -> None:
     async def scenario() -> None:
         directory = StateDirectory(tmp_path / "state")
         run = Controller(Snapshot("job", job()), {}, lambda: 0.0, 0, load=load_nothing)
-        run.engine.phase = "train"
+        run.engine.phase = Phase.TRAIN
         log = WriteAheadLog(run, directory, others=2)
         wanted: list[bool] = []
         log.request_snapshot = lambda: wanted.append(True)

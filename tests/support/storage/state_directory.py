@@ -17,6 +17,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Phase
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.layout import Array, Layout
 
@@ -27,7 +28,7 @@ def snapshot(version: int = 7, job_id: str = "j", job: Job = JOB, scale: float =
     layout = Layout([("w", (2, 3)), ("empty", (0,)), ("b", ())], "float32")
     theta = np.arange(layout.size, dtype="<f4") * scale + version
     engine = EngineState(
-        phase="train",
+        phase=Phase.TRAIN,
         reason="",
         version=version,
         shards=(

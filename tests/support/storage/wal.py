@@ -21,6 +21,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Phase
 from tests.support.server.in_process import Training, at_once
 
 SHARDS, STEPS = 3, 8
@@ -54,7 +55,7 @@ def state_of(snapshot: Snapshot | None) -> dict[str, Any]:
     history = {name: column.tobytes() for name, column in (snapshot.history or {}).items()}
     # The last version has two states: before and after its loss is scored. The log ends with the first.
     is_scored = snapshot.engine.final_loss is not None
-    unscored = {"phase": "train", "final_loss": None, "constant_loss": 0.0} if is_scored else {}
+    unscored = {"phase": Phase.TRAIN, "final_loss": None, "constant_loss": 0.0} if is_scored else {}
     return {
         "engine": repr(snapshot.engine.model_copy(update={"elapsed_s": 0.0, **unscored})),
         "theta": snapshot.parameters.theta.tobytes(),

@@ -39,6 +39,7 @@ from paramserver.training.results.evaluate import in_data_units
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, StateError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Phase
 from paramserver.wire.job.timing import Death, Span
 from paramserver.wire.logs import warn_if_slow
 from paramserver.wire.tensors.layout import Array
@@ -352,7 +353,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         engine = training.controller.engine
         limit_s = training.controller.job.stop.max_seconds
         now = time.monotonic()
-        if engine.phase == "train" and now < self._started_at:
+        if engine.phase is Phase.TRAIN and now < self._started_at:
             self._started_at = now
         if not self._first_step[0] and engine.step > self._start_step:
             self._first_step = engine.step, now

@@ -16,6 +16,7 @@ from paramserver.snapshots.files import stored_jobs
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import Loader
+from paramserver.wire.job.states import SAVED_PHASES
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +66,7 @@ class InProcessState:
     def save(self, controller: Controller) -> None:
         """Take a snapshot unless nothing has changed. A failure is logged, and training continues."""
         engine = controller.engine
-        has_parameters = engine.phase in ("train", "done", "stopped") or controller.last_state is not None
+        has_parameters = engine.phase in SAVED_PHASES or controller.last_state is not None
         if not has_parameters or self._last_saved_state == (engine.version, engine.phase):
             return
         began = time.monotonic()

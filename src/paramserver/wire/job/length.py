@@ -61,7 +61,9 @@ def schedule_of(job: Job, rows: Sequence[int]) -> StepSchedule:
 
 
 def total_steps(job: Job, rows: Sequence[int]) -> int:
-    """Return the number of steps of a job, given each shard's row count."""
+    """Return the number of steps of a job, given each shard's row count. No job takes more than `MAX_STEPS`."""
+    if job.is_endless:
+        return MAX_STEPS
     if job.train.updates is not None:
         return -(-job.train.updates // job.data.shards)
     if job.train.steps is not None:
@@ -79,7 +81,7 @@ def total_steps(job: Job, rows: Sequence[int]) -> int:
 def counts_updates(job: Job) -> bool:
     """Return whether a step is any `data.shards` updates, so that fast shards make more of them than slow ones."""
     train = job.train
-    return train.mode == "async" and (train.weighted or train.updates is not None or train.steps == MAX_STEPS)
+    return train.mode == "async" and (train.weighted or train.updates is not None or job.is_endless)
 
 
 def finished_steps(job: Job, clocks: Sequence[int], empty_pushes: int) -> int:

@@ -11,7 +11,7 @@ from paramserver.wire.job.length import counts_updates
 from paramserver.wire.job.optimizer_section import fill_in_optimizer
 from paramserver.wire.job.parameter_checks import check_settings
 from paramserver.wire.job.program_section import FIXED_SETTINGS
-from paramserver.wire.job.schema import MAX_STEPS, SECTIONS, Job
+from paramserver.wire.job.schema import SECTIONS, Job
 from paramserver.wire.job.setting import PROGRAM
 from paramserver.wire.tensors.embeddings import Table, check_tables
 from paramserver.wire.tensors.layout import Layout
@@ -52,8 +52,6 @@ def program_job(
     sections["data"]["shards"] = workers
     sections["server"]["servers"] = servers
     sections["server"].setdefault("absent_s", 0.0)
-    if sections["train"].get("steps") is None and sections["train"].get("updates") is None:
-        sections["train"]["steps"] = MAX_STEPS
     fill_in_optimizer(sections["optimizer"])
     sections["program"] = {
         "tensors": {name: list(shape) for name, shape in shapes.items()},

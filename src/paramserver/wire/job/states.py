@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Any, Literal, NamedTuple
 
 from google.protobuf.descriptor import EnumDescriptor
@@ -35,6 +36,26 @@ DIVERGED = "the run diverged"
 FELL_BACK = "the job fell back to an older snapshot"
 #: Begins the warning about a model that has learnt nothing.
 NO_BETTER_THAN_CONSTANT = "the model is no better than a constant"
+
+
+class Phase(StrEnum):
+    """The phases of a job on a server, in order. A job ends in one of the last three. Each value is a `JobState`."""
+
+    #: The workers report statistics of their shards. A program skips this phase.
+    STATISTICS = "statistics"
+    #: One worker sends the first θ.
+    INITIALISE = "initialise"
+    TRAIN = "train"
+    DONE = "done"
+    STOPPED = "stopped"
+    FAILED = "failed"
+
+
+#: The phases of a job that has ended.
+FINAL_PHASES = frozenset({Phase.DONE, Phase.STOPPED, Phase.FAILED})
+
+#: The phases in which a job has a θ that can be saved.
+SAVED_PHASES = frozenset({Phase.TRAIN, Phase.DONE, Phase.STOPPED})
 
 
 class Ending(NamedTuple):
