@@ -38,7 +38,7 @@ class Pulled(NamedTuple):
     version: int
     job_id: str
     is_program: bool
-    #: See `StatusResponse.warnings`.
+    #: The texts of `StatusResponse.warnings`.
     warnings: list[str]
     #: Whether the parameters are in the file that the caller has named.
     is_stored: bool = False
@@ -63,6 +63,7 @@ def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pul
         raise ProtocolError(f"parameters have dtype {first.dtype!r}, allowed are float32 and float64")
     layout = Layout.from_proto(first.layout.tensors, first.dtype)
     tables = tables_from_proto(first.layout.tables, (tensor.name for tensor in layout.tensors))
+    warnings = [warning.text for warning in first.warnings]
     vector = _read_vector(chain([first], stream), layout)
     if not tables:
         flat = np.empty(layout.size, layout.dtype)
@@ -70,7 +71,7 @@ def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pul
             flat[offset : offset + values.size] = values
         _check_end(stream)
         theta = reordered(layout.views(flat), first.tensor_order)
-        return Pulled(theta, first.version, first.job_id, first.is_program, [*first.warnings])
+        return Pulled(theta, first.version, first.job_id, first.is_program, warnings)
 
     if len(first.tables) != len(tables):
         raise ProtocolError(f"the server names the sizes of {len(first.tables)} of its {len(tables)} tables")
@@ -99,7 +100,7 @@ def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pul
         _check_end(stream)
         (file,) = receiver.finish()
     theta = reordered(load_tensors(file.content()), first.tensor_order)
-    return Pulled(theta, first.version, first.job_id, first.is_program, [*first.warnings], is_stored)
+    return Pulled(theta, first.version, first.job_id, first.is_program, warnings, is_stored)
 
 
 def _read_vector(chunks: Iterator[pb.PullResponse], layout: Layout) -> Iterator[tuple[int, Array]]:

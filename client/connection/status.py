@@ -64,6 +64,11 @@ class Status(_Job):
         self.message = pb.StatusResponse() if message is None else message
 
     @property
+    def warnings(self) -> list[str]:  # type: ignore[override]
+        """Why the result may be poor. `message.warnings` also has the topic of each text."""
+        return [warning.text for warning in self.message.warnings]
+
+    @property
     def workers(self) -> list[WorkerStatus]:  # type: ignore[override]
         """The connected workers."""
         return [*map(WorkerStatus, self.message.workers)]

@@ -8,11 +8,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from paramserver.server.engine.health.result_warnings import DIVERGED
 from paramserver.snapshots.engine_state import EngineState, MeanLoss
 from paramserver.wire.errors import how_to_set
 from paramserver.wire.job.length import steps_per_epoch
 from paramserver.wire.job.schema import Job, StopSection
-from paramserver.wire.job.states import DIVERGED, Cause, Ending
+from paramserver.wire.job.states import Cause, Ending
 
 #: How many times in a row `stop.tolerance` must be met.
 PATIENCE = 3

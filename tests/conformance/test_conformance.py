@@ -32,13 +32,13 @@ from threadpoolctl import threadpool_limits
 
 from paramserver.pull_push.connection import Connection
 from paramserver.server.engine.engine import Engine
+from paramserver.server.engine.health.result_warnings import NO_BETTER_THAN_CONSTANT
 from paramserver.server.jobs import followers
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.repartition import repartition
 from paramserver.snapshots.table_files import whole_theta
 from paramserver.training.in_process.client import LocalStream
 from paramserver.wire.errors import JobError
-from paramserver.wire.job.states import NO_BETTER_THAN_CONSTANT
 from paramserver.wire.tensors.codecs import codec_named
 from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256

@@ -31,6 +31,10 @@ def unheld(since_s: float) -> dict[str, Any]:
     return {"shards": [pb.ShardStatus(shard=3)], "waiting_for": [pb.Wait(shard=3, since_s=since_s)]}
 
 
+def warned(topic: Any, text: str = "any wording will do") -> dict[str, Any]:
+    return {"warnings": [pb.ResultWarning(topic=topic, text=text)]}
+
+
 def died(ago_s: float, name: str = "d") -> list[pb.WorkerStatus]:
     return [pb.WorkerStatus(name=name, state=pb.WORKER_STATE_DIED, activity_s=ago_s)]
 
@@ -53,8 +57,9 @@ SCENES = {
     "a shard without a worker": (status(*BUSY, **unheld(5)), "No worker takes shard 3"),
     "a missing rank": (status(*BUSY, **unheld(5), job_json=RANKS), "Rank 3 has no worker"),
     "a program without ranks misses none": (status(*BUSY, **unheld(5), job_json=NO_RANKS), NORMAL),
-    "done, but diverged": (status(state=pb.JOB_STATE_DONE, warnings=["the run diverged: …"]), "Training has diverged"),
-    "a rank trains alone": (status(*BUSY, warnings=["rank 1 trains alone"]), "The result may be poor"),
+    "done, but diverged": (status(state=pb.JOB_STATE_DONE, **warned(pb.TOPIC_DIVERGED)), "Training has diverged"),
+    "a rank trains alone": (status(*BUSY, **warned(pb.TOPIC_TRAINED_ALONE)), "The result may be poor"),
+    "an unknown topic": (status(*BUSY, **warned(99, "the run diverged: …")), "The result may be poor"),
     "a stopped job": (status(state=pb.JOB_STATE_STOPPED), "The job was stopped"),
     "a paused job": (status(state=pb.JOB_STATE_STOPPED, cause=pb.CAUSE_ABANDONED), "The job is paused"),
     "a shard that moves": (status(*BUSY, **unheld(0.1)), NORMAL),

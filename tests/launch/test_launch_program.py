@@ -475,5 +475,6 @@ def test_an_exploded_run_continues_only_on_request_and_is_not_offered_as_a_start
     continued = launch(tmp_path, UNSCALED, "--diverged-ok")
     assert total(tmp_path) == pytest.approx(9**20 * 0.9**10)
     (warning,) = json.loads((tmp_path / "runs/count/result.json").read_bytes())["warnings"]
-    assert continued.stderr.endswith(f"warning: {warning}\n")
+    assert warning["topic"] == "diverged"
+    assert continued.stderr.endswith(f"warning: {warning['text']}\n")
     assert "pass init=" not in launch(tmp_path, COUNTING).stderr

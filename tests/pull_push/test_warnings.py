@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotFinite
 from tests.support.command_line import run_cli
 from tests.support.processes.cluster import Cluster
@@ -68,7 +69,7 @@ def test_every_viewer_is_warned_once_and_still_gets_theta(
     run_cli("jobs", "--server", address)
     assert "done (warning)" in capsys.readouterr().out
     run_cli("status", "--json", "--server", address)
-    assert json.loads(capsys.readouterr().out)["warnings"] == [warning]
+    assert json.loads(capsys.readouterr().out)["warnings"] == [{"topic": "diverged", "text": warning}]
 
 
 def test_a_reader_of_a_failed_job_is_warned(address: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -76,6 +77,10 @@ def test_a_reader_of_a_failed_job_is_warned(address: str, caplog: pytest.LogCapt
         train(address, "failed", lambda *_: (1e300, None), steps=1, learning_rate=1e300)
     assert ps.read(address, "failed")["w"] == -math.inf
     assert "job failed: the job has failed: the run diverged" in caplog.text
+    with ps.Client(address) as client:
+        assert [warning.topic for warning in client.status("failed").message.warnings] == [pb.TOPIC_FAILED]
+    with pytest.raises(ps.RequestError, match=r"has already ended \(failed: .*choose another name$"):
+        train(address, "failed", line(SCALED), steps=1, learning_rate=1e300, finished_ok=True)
 
 
 @pytest.mark.ci

@@ -180,7 +180,8 @@ class User:
     def _check_end(self, status: Status) -> str:
         world, oracle = self._world, self.oracle
         if status.version:
-            oracle.check_warning(status.version, any("fell back" in text for text in status.warnings))
+            topics = [warning.topic for warning in status.message.warnings]
+            oracle.check_warning(status.version, pb.TOPIC_FALLBACK in topics)
         if status.state == "failed":
             if not self.may_fail(status.reason):
                 raise Violation(f"the job failed: {status.reason}")

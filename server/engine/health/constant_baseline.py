@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import math
 
+from paramserver.server.engine.health.result_warnings import NO_BETTER_THAN_CONSTANT
 from paramserver.server.engine.stopping import learning_rate_setting
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.states import NO_BETTER_THAN_CONSTANT
 from paramserver.wire.statistics.score_sums import constant_loss
 
 #: A model must beat a constant's loss by this fraction. Useful models of rare clicks gain only a few percent.

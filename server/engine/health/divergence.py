@@ -13,12 +13,12 @@ from collections.abc import Sequence
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.health.first_loss import FirstLoss
+from paramserver.server.engine.health.result_warnings import DIVERGED
 from paramserver.server.engine.leases import ShardState
 from paramserver.server.engine.stopping import divergence_advice
 from paramserver.server.engine.view import EngineView
 from paramserver.snapshots.engine_state import EngineState, Growth, Magnitudes
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.states import DIVERGED
 
 #: A program has *exploded* if its loss or its gradients have grown by this factor, or if it has overflowed.
 EXPLOSION_FACTOR = 1e6

@@ -9,8 +9,14 @@ from collections.abc import Mapping
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.context import EventContext
-from paramserver.snapshots.engine_state import Topic
-from paramserver.wire.job.states import DIVERGED, FELL_BACK, NO_BETTER_THAN_CONSTANT
+from paramserver.wire.job.states import Topic
+
+#: Begins every message about a divergence.
+DIVERGED = "the run diverged"
+#: Begins the warning about a job that has lost saved updates to a damaged snapshot.
+FELL_BACK = "the job fell back to an older snapshot"
+#: Begins the warning about a model that has learnt nothing.
+NO_BETTER_THAN_CONSTANT = "the model is no better than a constant"
 
 #: The phrase that each topic adds to a job's reason. "stalled" needs none, because the reason already says so.
 _SUMMARIES: Mapping[Topic, str] = {
@@ -51,12 +57,13 @@ class ResultWarnings:
         self.texts.pop(topic, None)
 
 
-def list_warnings(texts: Mapping[Topic, str], state: str, reason: str) -> list[str]:
+def list_warnings(texts: Mapping[Topic, str], state: str, reason: str) -> dict[Topic, str]:
     """Return the warnings that viewers see for a job in this state. A failure hides all but the fallback warning."""
     if state == "failed":
-        return [f"the job has failed: {reason}", *(text for topic, text in texts.items() if topic == "fallback")]
+        kept: dict[Topic, str] = {topic: text for topic, text in texts.items() if topic == "fallback"}
+        return {"failed": f"the job has failed: {reason}", **kept}
     # A divergence already explains why a model is no better than a constant.
-    return [text for topic, text in texts.items() if not (topic == "no_gain" and "diverged" in texts)]
+    return {topic: text for topic, text in texts.items() if not (topic == "no_gain" and "diverged" in texts)}
 
 
 def qualified_reason(reason: str, texts: Mapping[Topic, str]) -> str:

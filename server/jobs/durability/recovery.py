@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine import events as ev
+from paramserver.server.engine.health.result_warnings import FELL_BACK
 from paramserver.server.partition.store import Store
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import LoggedEngine
@@ -17,7 +18,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import JobError, StateError
 from paramserver.wire.job.methods import Loader
 from paramserver.wire.job.schema import Changed
-from paramserver.wire.job.states import FELL_BACK, Phase
+from paramserver.wire.job.states import Phase
 
 log = logging.getLogger(__name__)
 

@@ -107,7 +107,7 @@ class ParameterService(ParameterServiceServicer):
             return None
         response = messages.to_response(store.theta, store.layout, store.version, request.as_bytes)
         response.step = controller.engine.clocks[request.rank]
-        response.warnings.extend(warnings_of(controller))
+        response.warnings.extend(warnings_of(controller).values())
         rank.keep_old_values()
         rank.session.sent += store.theta.nbytes
         self._jobs.totals.bytes_sent += store.theta.nbytes
@@ -137,7 +137,7 @@ class ParameterService(ParameterServiceServicer):
         captured = await read_parameters(job)
         theta = np.frombuffer(b"".join([piece async for piece in captured.theta]), layout.dtype)
         response = messages.to_response(theta, layout, captured.version, as_bytes)
-        response.warnings.extend(warnings_of(job))
+        response.warnings.extend(warnings_of(job).values())
         if outcome is not None:
             response.ended = True
             response.reason = outcome.reason

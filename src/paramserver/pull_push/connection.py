@@ -139,7 +139,7 @@ class Connection:
     @property
     def warnings(self) -> list[str]:
         """Why the result may be poor, such as a divergence; empty until the job has ended. They are also logged."""
-        return [] if self._source.end is None else [*self._source.end.warnings]
+        return [] if self._source.end is None else [warning.text for warning in self._source.end.warnings]
 
     @property
     def version(self) -> int | None:
@@ -452,7 +452,7 @@ class Connection:
         self._source.leave()
         progress = self._calls.poll(self._job_id, self._source.pushes.shards)
         if progress is not None:
-            self._log.warn_once(progress.warnings)
+            self._log.warn_of_result(progress.warnings)
         if self._job.server.durability == "log":
             return
         if progress is None:

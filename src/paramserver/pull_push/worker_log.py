@@ -11,7 +11,6 @@ from paramserver.pull_push.environment import how_to_rename, is_launched
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.states import DIVERGED
 from paramserver.wire.logs import OUTAGE_LOG_DELAY_S
 from paramserver.wire.security.printable import printable
 
@@ -41,12 +40,16 @@ class WorkerLog:
         """Log a line."""
         log.warning("%s: %s", self.label, message)
 
-    def warn_once(self, texts: Iterable[str]) -> None:
-        """Log those of the server's texts that are new to this worker."""
-        for text in map(printable, texts):
-            if text not in self._logged_texts:
-                self._logged_texts.add(text)
-                self.warn(text)
+    def warn_once(self, text: str) -> None:
+        """Log a text from the server, unless this worker has logged it before."""
+        if text not in self._logged_texts:
+            self._logged_texts.add(text)
+            self.warn(printable(text))
+
+    def warn_of_result(self, warnings: Iterable[pb.ResultWarning]) -> None:
+        """Log the server's warnings about the result, each only once."""
+        for warning in warnings:
+            self.warn_once(warning.text)
 
     def warn_of_late_start(self, assignment: pb.Assignment, has_rank: bool) -> None:
         """Log that the loop begins in a job that is already under way."""
@@ -100,9 +103,9 @@ class WorkerLog:
 
 def explain_not_finite(job: Job, version: int, progress: pb.PollProgramResponse | None) -> str:
     """Return advice on a gradient or a loss that is not finite at this version of θ, given the server's verdict."""
-    for text in progress.warnings if progress is not None else ():
-        if text.startswith(DIVERGED):
-            return f"Nothing was pushed, and {text}"
+    for warning in progress.warnings if progress is not None else ():
+        if warning.topic == pb.TOPIC_DIVERGED:
+            return f"Nothing was pushed, and {warning.text}"
     advice = "Nothing was pushed. Check this step's data for NaN, and your code for log(0) or a division by 0"
     if not version:
         return advice

@@ -42,6 +42,17 @@ class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CAUSE_ABANDONED: _ClassVar[Cause]
     CAUSE_PROGRAM: _ClassVar[Cause]
     CAUSE_MISSED_TARGET: _ClassVar[Cause]
+
+class Topic(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    TOPIC_UNSPECIFIED: _ClassVar[Topic]
+    TOPIC_DIVERGED: _ClassVar[Topic]
+    TOPIC_STALLED: _ClassVar[Topic]
+    TOPIC_NO_GAIN: _ClassVar[Topic]
+    TOPIC_NEVER_PUSHED: _ClassVar[Topic]
+    TOPIC_TRAINED_ALONE: _ClassVar[Topic]
+    TOPIC_FALLBACK: _ClassVar[Topic]
+    TOPIC_FAILED: _ClassVar[Topic]
 FAILURE_KIND_UNSPECIFIED: FailureKind
 FAILURE_KIND_JOB: FailureKind
 FAILURE_KIND_DATA: FailureKind
@@ -70,6 +81,14 @@ CAUSE_INTERRUPT: Cause
 CAUSE_ABANDONED: Cause
 CAUSE_PROGRAM: Cause
 CAUSE_MISSED_TARGET: Cause
+TOPIC_UNSPECIFIED: Topic
+TOPIC_DIVERGED: Topic
+TOPIC_STALLED: Topic
+TOPIC_NO_GAIN: Topic
+TOPIC_NEVER_PUSHED: Topic
+TOPIC_TRAINED_ALONE: Topic
+TOPIC_FALLBACK: Topic
+TOPIC_FAILED: Topic
 
 class Platform(_message.Message):
     __slots__ = ("system", "versions", "arithmetic")
@@ -264,6 +283,14 @@ class JobEnded(_message.Message):
     status: JobState
     reason: str
     def __init__(self, job_id: _Optional[str] = ..., status: _Optional[_Union[JobState, str]] = ..., reason: _Optional[str] = ...) -> None: ...
+
+class ResultWarning(_message.Message):
+    __slots__ = ("topic", "text")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    topic: Topic
+    text: str
+    def __init__(self, topic: _Optional[_Union[Topic, str]] = ..., text: _Optional[str] = ...) -> None: ...
 
 class SnapshotChunk(_message.Message):
     __slots__ = ("partition", "sha256", "payload")

@@ -67,9 +67,9 @@ class PollProgramResponse(_message.Message):
     clocks: _containers.ScalarMap[int, int]
     rollback: _common_pb2.Rollback
     version: int
-    warnings: _containers.RepeatedScalarFieldContainer[str]
+    warnings: _containers.RepeatedCompositeFieldContainer[_common_pb2.ResultWarning]
     init_sha256: str
-    def __init__(self, state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., clocks: _Optional[_Mapping[int, int]] = ..., rollback: _Optional[_Union[_common_pb2.Rollback, _Mapping]] = ..., version: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., init_sha256: _Optional[str] = ...) -> None: ...
+    def __init__(self, state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., clocks: _Optional[_Mapping[int, int]] = ..., rollback: _Optional[_Union[_common_pb2.Rollback, _Mapping]] = ..., version: _Optional[int] = ..., warnings: _Optional[_Iterable[_Union[_common_pb2.ResultWarning, _Mapping]]] = ..., init_sha256: _Optional[str] = ...) -> None: ...
 
 class StopProgramRequest(_message.Message):
     __slots__ = ("job_id", "reason", "user", "leaving_rank")

@@ -22,7 +22,7 @@ from paramserver.wire.errors import ProtocolError, StateError
 VERSION = "0.1.0"
 
 #: What processes send each other, and what a worker computes for a job.
-PROTOCOL = 21
+PROTOCOL = 22
 
 #: A saved model: its files, and how it turns new data into features. Runs and snapshots contain models, so
 #: `STATE_FORMAT` and `CACHE_FORMAT` must rise with it.
@@ -30,7 +30,7 @@ MODEL_FORMAT = 4
 
 #: Run directories, state directories and backups, with everything in them: snapshots, logs, and the lists of jobs and
 #: keys. It is separate from `MODEL_FORMAT`, so that saved models outlive changes to the server.
-STATE_FORMAT = 14
+STATE_FORMAT = 15
 
 #: Converted data in the cache: its files, and the interpretation of cells. Entries of another format are not used.
 CACHE_FORMAT = 14

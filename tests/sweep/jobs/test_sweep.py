@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 import paramserver as ps
-from paramserver.wire.job.states import DIVERGED
+from paramserver.server.engine.health.result_warnings import DIVERGED
 from tests.sweep.jobs import verdicts
 from tests.sweep.jobs.cases import MODELS, SUITABLE, Case, Keywords, draw
 from tests.sweep.jobs.rates import report

@@ -23,7 +23,7 @@ import numpy as np
 
 import paramserver as ps
 from paramserver.client.connection.updates import Update
-from paramserver.wire.job.states import DIVERGED
+from paramserver.server.engine.health.result_warnings import DIVERGED
 from tests.sweep.jobs import checks
 from tests.sweep.jobs.cases import Case
 from tests.sweep.jobs.problem import Problem

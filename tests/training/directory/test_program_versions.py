@@ -14,12 +14,12 @@ from paramserver.models.files.saved_files import write_theta
 from paramserver.training.directory.program_versions import ProgramVersion
 
 
-def with_result(run: Path, updates: int, status: str = "done") -> ProgramVersion:
+def with_result(run: Path, updates: int, status: str = "done", warnings: object = ()) -> ProgramVersion:
     version = ProgramVersion(run, f"{updates:012}")
     version.state.mkdir(parents=True)
     theta = {"w": np.full(3, float(updates))}
     write_theta(version.prepare_result(), theta)
-    version.finish_result(theta, (), {"status": status, "version": updates})
+    version.finish_result(theta, (), {"status": status, "version": updates, "warnings": warnings})
     return version
 
 
@@ -45,3 +45,19 @@ def test_a_disk_with_room_for_one_file_replaces_neither(tmp_path: Path) -> None:
 )
 def test_which_theta_replaces_a_result(tmp_path: Path, old: str, new: str, updates: int, stays: bool) -> None:
     assert with_result(tmp_path, 50, old).prefers_result_to(new, updates) == stays
+
+
+@pytest.mark.parametrize(
+    ("topic", "text", "has_diverged"), [("diverged", "it blew up", True), ("stalled", "the run diverged", False)]
+)
+def test_a_divergence_is_recognised_by_its_topic(tmp_path: Path, topic: str, text: str, has_diverged: bool) -> None:
+    version = with_result(tmp_path, 1, warnings=[{"topic": topic, "text": text}])
+    assert version.has_diverged == has_diverged
+    assert version.warnings == [(topic, text)]
+
+
+@pytest.mark.parametrize("warnings", [7, "text", [None], [{}], [{"topic": [], "text": 7}], [{"topic": "new"}]])
+def test_a_damaged_warning_has_no_topic(tmp_path: Path, warnings: object) -> None:
+    (warning,) = with_result(tmp_path, 1, warnings=warnings).warnings
+    assert warning.topic is None
+    assert isinstance(warning.text, str)

@@ -13,7 +13,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job import states
 
 
-@pytest.mark.parametrize("name", ["JobState", "Cause", "FailureKind", "WorkerState", "WorkerActivity"])
+@pytest.mark.parametrize("name", ["JobState", "Cause", "FailureKind", "WorkerState", "WorkerActivity", "Topic"])
 def test_every_enum_value_has_a_string(name: str) -> None:
     enum, words = getattr(pb, name), {"", *get_args(getattr(states, name))}
     assert {states.enum_name(enum, value) for value in enum.values()} == words

@@ -39,7 +39,7 @@ from paramserver.training.directory.files import (
     wrap_disk_errors,
 )
 from paramserver.wire.errors import StateError
-from paramserver.wire.job.states import DIVERGED
+from paramserver.wire.job.result_warnings import ResultWarning, warnings_from_json
 from paramserver.wire.tensors.embeddings import without_tables
 from paramserver.wire.tensors.layout import Array
 
@@ -80,14 +80,14 @@ class ProgramVersion(NamedTuple):
         return result_entry(self.result, "status") or ""
 
     @property
-    def warnings(self) -> list[str]:
+    def warnings(self) -> list[ResultWarning]:
         """The warnings about its result."""
-        return result_entry(self.result, "warnings") or []
+        return warnings_from_json(result_entry(self.result, "warnings"))
 
     @property
     def has_diverged(self) -> bool:
         """Whether its result comes from training that diverged."""
-        return any(text.startswith(DIVERGED) for text in self.warnings)
+        return any(warning.topic == "diverged" for warning in self.warnings)
 
     @property
     def theta_file(self) -> Path:

@@ -15,8 +15,9 @@ from paramserver.tabular.saved_model import SavedModel, check_not_program, read_
 from paramserver.training.directory.files import LOGS_FOLDER, STATE_FOLDER, result_entry
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.wire.errors import RequestError
+from paramserver.wire.job.result_warnings import warnings_from_json
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.states import FELL_BACK
+from paramserver.wire.security.printable import printable
 from paramserver.wire.versions import check_folder
 
 log = logging.getLogger(__name__)
@@ -24,8 +25,9 @@ log = logging.getLogger(__name__)
 
 def warn_of_fallback(folder: Path) -> None:
     """Log a warning if the result in a directory has lost updates to a damaged snapshot."""
-    if FELL_BACK in str(result_entry(folder, "reason")):
-        log.warning("the run in %s has lost saved updates: %s, because a newer one was damaged", folder, FELL_BACK)
+    for warning in warnings_from_json(result_entry(folder, "warnings")):
+        if warning.topic == "fallback":
+            log.warning("the run in %s: %s", folder, printable(warning.text))
 
 
 def latest_model(folder: Path) -> tuple[SavedModel, int | None]:

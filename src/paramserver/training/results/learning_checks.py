@@ -16,7 +16,6 @@ from paramserver.tabular.solvers import online_rate
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import how_to_set
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.states import DIVERGED
 
 #: Number of final losses that must all exceed the first to count as a rise. One alone may be due to an unusual batch.
 FINAL_LOSS_COUNT = 10
@@ -44,7 +43,7 @@ def after_training(
         # The advice must name the learning rate that the job has run with.
         job = Job.from_json(status.job_json)
     # The server itself warns of a large rise.
-    has_diverged = any(text.startswith(DIVERGED) for text in status.warnings)
+    has_diverged = any(warning.topic == pb.TOPIC_DIVERGED for warning in status.message.warnings)
     # The losses of single batches are noisy. A new model that beats a constant has learnt, whatever they say.
     has_learnt = 0 <= status.loss < status.constant_loss and not job.task.start
     warnings = [

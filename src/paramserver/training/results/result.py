@@ -26,6 +26,7 @@ from paramserver.training.results.loss_plot import losses_png
 from paramserver.training.results.timeline import busy_shares, read_trace
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.wire.errors import JobError, NotReady, RequestError
+from paramserver.wire.job.result_warnings import ResultWarning, warnings_from_json, warnings_to_json
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
 from paramserver.wire.versions import check_folder
@@ -114,6 +115,8 @@ class Result:
     changes: dict[str, Any] = field(default_factory=dict)
     #: The working directory when the run began. `run` may be relative to it.
     _base: Path = field(default_factory=Path.cwd)
+    #: The server's warnings, for `result.json`. Users find their texts in `data.notes`.
+    _warnings: Sequence[ResultWarning] = ()
 
     @property
     def loss(self) -> float | None:
@@ -187,6 +190,7 @@ class Result:
             "status": self.status,
             "cause": self.cause,
             "reason": self.reason,
+            "warnings": warnings_to_json(self._warnings),
             "steps": self.steps,
             "seconds": self.seconds,
             "loss": self.loss,
@@ -287,6 +291,7 @@ def _read_summary(run: Path, job: Job) -> Result:
         staleness={int(updates): count for updates, count in summary["staleness"].items()},
         timeline=timeline or (),
         deaths=deaths or (),
+        _warnings=warnings_from_json(summary.get("warnings")),
     )
 
 

@@ -1,4 +1,4 @@
-"""States and causes: protobuf enums on the wire, lower-case strings in Python and JSON."""
+"""States, causes and topics: protobuf enums on the wire, lower-case strings in Python and JSON."""
 
 from __future__ import annotations
 
@@ -29,13 +29,8 @@ Cause = Literal[
 FailureKind = Literal["", "job", "data", "model", "not_finite"]
 WorkerState = Literal["ready", "silent", "stuck", "slow", "failed", "left", "died"]
 WorkerActivity = Literal["", "computes", "waits", "finished"]
-
-#: Begins every message about a divergence.
-DIVERGED = "the run diverged"
-#: Begins the warning about a job that has lost saved updates to a damaged snapshot.
-FELL_BACK = "the job fell back to an older snapshot"
-#: Begins the warning about a model that has learnt nothing.
-NO_BETTER_THAN_CONSTANT = "the model is no better than a constant"
+#: What a warning about a job's result is about. The engine never stores "failed", which follows from the job's state.
+Topic = Literal["diverged", "stalled", "no_gain", "never_pushed", "trained_alone", "fallback", "failed"]
 
 
 class Phase(StrEnum):
