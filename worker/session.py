@@ -183,8 +183,8 @@ class WorkerSession:
                 work.version = await self._exchange.pull(work)
             except WorkAbandoned:
                 return False
-        is_already_done = self.servers.sent.remove_repeated(work)
-        return not is_already_done
+        # Work without assignments is not a repetition: it makes the worker ask again.
+        return not work.assignments or bool(self.servers.sent.remove_repeated(work))
 
     async def _begin_turn(self, work: pb.Work) -> Turn | None:
         """Answer the assignments that are not gradients, and return the rest. If none remain, ask for more work."""

@@ -19,7 +19,8 @@ class Timeline:
     """Records the newest steps of a job, and the newest deaths of its workers."""
 
     def __init__(self) -> None:
-        self._spans: deque[Span] = deque(maxlen=MAX_SPANS_KEPT)
+        #: The fields of each `Span`. A plain tuple is three times as fast to create.
+        self._spans: deque[tuple[str, int, int, float, float, bool]] = deque(maxlen=MAX_SPANS_KEPT)
         #: For each busy worker: when it began its current step, and its unfinished (shard, step) pairs.
         self._busy: dict[str, tuple[float, list[tuple[int, int]]]] = {}
         #: Deaths of workers that have returned.
@@ -29,7 +30,7 @@ class Timeline:
 
     def record_grant(self, grant: ev.Grant, now: float) -> None:
         """Record that a worker gets work."""
-        steps = [(each.shard, each.step) for each in grant.assignments if each.kind == ev.Kind.GRADIENT]
+        steps = [(shard, step) for kind, shard, _, step in grant.assignments if kind is ev.Kind.GRADIENT]
         self._busy[grant.worker] = now, steps
         if self._dead:
             self.record_alive(grant.worker, now)
@@ -43,7 +44,7 @@ class Timeline:
         for member in range(shard, shard + count):
             if (member, step) in steps:
                 end = now if count == 1 else now - (now - since) * (1 - 1 / (shard + count - member))
-                self._spans.append(Span(worker, member, step, since, end, lost))
+                self._spans.append((worker, member, step, since, end, lost))
                 steps.remove((member, step))
                 self._busy[worker] = (end, steps)
                 since = end

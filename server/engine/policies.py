@@ -6,14 +6,15 @@ This module imports no grpc, no threading and no time. Its functions only decide
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from paramserver.server.engine.barrier import Barrier
 from paramserver.wire.job.methods import Consistency, Methods, policy_allows_start
 from paramserver.wire.job.schema import TrainSection
 
 
-class Policy(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Policy:
     """A consistency policy over the step counters, in which `clocks[s]` is the next step expected of shard `s`."""
 
     #: `may_start(shard, clocks, slowest)` decides whether a shard gets θ for its next step; `slowest` is `min(clocks)`.

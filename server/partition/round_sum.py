@@ -83,7 +83,7 @@ class PendingGradients:
         max_terms = 2 if self._codec is None else 1
         if len(headers) <= max_terms:
             return self.separately(headers)
-        nodes = tuple(header.node for header in headers)
+        nodes = tuple([header.node for header in headers])
         plan = _plan(self._job.data.shards, nodes)
         gradients = [self.held[node] for node in nodes]
         step = headers[0].step

@@ -10,8 +10,6 @@ import numpy as np
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.tensors.codecs import Codec
 from paramserver.wire.tensors.layout import Array, read_values
-from paramserver.wire.transport.framing import Message
-from paramserver.worker.exchange.stream import Stream
 
 #: The part of a vector that one message carries: its offset in elements, and its values or their encoded bytes.
 Chunk = tuple[int, Array]
@@ -38,29 +36,15 @@ Chunks = list[Chunk] | LazyChunks
 
 def split_into_chunks(flat: Array, chunk_bytes: int) -> list[Chunk]:
     """Return the chunks of a vector, at least one, each with its offset."""
+    if flat.nbytes <= chunk_bytes:
+        return [(0, flat)]
     size = chunk_bytes // flat.itemsize
-    return [(start, flat[start : start + size]) for start in range(0, max(1, flat.size), size)]
+    return [(start, flat[start : start + size]) for start in range(0, flat.size, size)]
 
 
 def block_slices(count: int, size: int) -> Iterator[slice]:
     """Yield consecutive blocks of up to `size` of `count` items; none if there are no items."""
     return (slice(start, min(start + size, count)) for start in range(0, count, size))
-
-
-async def send_chunks(stream: Stream, chunks: Chunks, frame_chunk: Callable[[int, Array, bool], Message]) -> None:
-    """Send the chunks of a gradient; `frame_chunk(offset, chunk, is_last)` builds the message for each.
-
-    Raises:
-        grpc.RpcError: if the stream has ended or broken.
-        ModelError: if a chunk cannot be encoded.
-    """
-    numbered = enumerate(chunks, start=1)
-    messages = (frame_chunk(start, chunk, number == len(chunks)) for number, (start, chunk) in numbered)
-    if isinstance(chunks, list):
-        await stream.send_all(list(messages))
-        return
-    for message in messages:
-        await stream.send_all([message])
 
 
 def read_chunk(out: Array, offset: int, payload: memoryview, codec: Codec | None) -> tuple[int, bool]:
@@ -71,10 +55,8 @@ def read_chunk(out: Array, offset: int, payload: memoryview, codec: Codec | None
     """
     if codec is None:
         values = read_values(payload, out.dtype, offset, out.size)
-        target = out[offset : offset + values.size]
-        # A chunk that was received in place needs no copy.
-        if not np.may_share_memory(target, values):
-            target[:] = values
+        # If the chunk was received in place, numpy notices that both are the same memory, and copies nothing.
+        out[offset : offset + values.size] = values
         return offset + values.size, True
     count = payload.nbytes // codec.nbytes(1)
     if count == 0 or offset + count > out.size or payload.nbytes != codec.nbytes(count):

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from paramserver.wire.tensors.layout import Array
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Gradient:
     """Mean loss and mean gradient over `samples` examples."""
 

@@ -21,22 +21,24 @@ class SentPushes:
 
     def add(self, total: Sum) -> None:
         """Note that a gradient or a sum is being pushed."""
-        self._counts[total.addends[0].push.shard] = len(total.addends)
-        for push, _ in total.addends:
-            self._last[push.shard] = push.term, push.step
+        self._counts[total.first.shard] = len(total.addends)
+        for addend in total.addends:
+            self._last[addend.shard] = addend.term, addend.step
 
-    def remove_repeated(self, work: pb.Work) -> bool:
-        """Remove the assignments that are already done; return whether that leaves none.
+    def remove_repeated(self, work: pb.Work) -> list[pb.Assignment]:
+        """Remove the assignments that are already done, and return the others.
 
         Computing again would overwrite a gradient that the server may be reading.
         """
-        repeated = [each for each in work.assignments if self._last.get(each.shard) == (each.term, each.step)]
-        if not repeated:
-            return False
-        log.info("%d of %d assignments were already done", len(repeated), len(work.assignments))
-        for assignment in repeated:
-            work.assignments.remove(assignment)
-        return not work.assignments
+        new = []
+        # Iterating over a slice is much faster than over a repeated field.
+        for assignment in work.assignments[:]:
+            if self._last.get(assignment.shard) == (assignment.term, assignment.step):
+                log.info("step %d of shard %d was already done", assignment.step, assignment.shard)
+                work.assignments.remove(assignment)
+            else:
+                new.append(assignment)
+        return new
 
     def refuse(self, shard: int, step: int) -> bool:
         """Forget a refused push, so that its steps can be redone; return whether it was the shard's latest push."""

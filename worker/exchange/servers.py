@@ -28,28 +28,31 @@ class Servers:
         self.first = Server(streams[0], on_message)
         self.others = [Server(stream) for stream in streams[1:]]
         self.sent = SentPushes()
-        self._all = [self.first, *self.others]
+        self.all = [self.first, *self.others]
         #: Completes when the stream to any of `others` ends; None with a single server.
         self._lost: asyncio.Future[None] | None = None
 
     def __len__(self) -> int:
-        return len(self._all)
+        return len(self.all)
 
     def __iter__(self) -> Iterator[Server]:
-        return iter(self._all)
+        return iter(self.all)
 
     async def send(self, message: pb.TrainRequest, payload: Array | None = None) -> None:
         """Send a message about the work to the server that hands it out."""
         await self.first.stream.send(message, payload)
 
-    async def receive(self) -> tuple[pb.TrainResponse, memoryview] | None:
+    def receive(self) -> Awaitable[tuple[pb.TrainResponse, memoryview] | None]:
         """Wait for the first server's next message; None when it has ended the stream.
 
         Raises:
             grpc.RpcError: if its stream breaks.
             PeerGone: if another stream has ended. A gradient may be lost with it, which the first server cannot know.
         """
-        if self._lost is not None and not await self.first.stream.arrives(self._lost):
+        return self.first.stream.receive() if self._lost is None else self._receive_unless(self._lost)
+
+    async def _receive_unless(self, lost: asyncio.Future[None]) -> tuple[pb.TrainResponse, memoryview] | None:
+        if not await self.first.stream.arrives(lost):
             gone = next(other for other in self.others if other.stream.ended.done())
             raise PeerGone(f"the stream to {gone.stream.address} has ended")
         return await self.first.stream.receive()
@@ -104,7 +107,7 @@ class Servers:
         if transport == "grpc":
             return
         if transport != "stream":
-            for server in reversed(self._all):
+            for server in reversed(self.all):
                 _share_memory(server, is_required=transport == "shm")
         offering = [server for server in self if server.welcome.port]
         await gather_all([server.stream.connect(server.welcome.port, server.welcome.token) for server in offering])

@@ -3,52 +3,59 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.sum_tree import Node
 from paramserver.worker.exchange.buffers import Buffer
 
 
-class Addend(NamedTuple):
-    """One shard's gradient in a `Sum`."""
+@dataclass(slots=True)
+class Addend:
+    """One shard's gradient in a `Sum`, without its values. For the fields, see `Push` in the protocol."""
 
-    #: The gradient's shard, step, sample count and loss.
-    push: pb.Push
+    shard: int
+    term: int
+    step: int
+    version: int
+    samples: int
+    loss: float
+    denominator: float | None
     #: The number of its embedding rows on each server; empty without tables.
     rows: Sequence[int]
 
 
-class Sum(NamedTuple):
-    """One gradient, or the gradients of a subtree added up. With a codec, its values are not rounded yet."""
+class Sum:
+    """One gradient, or the gradients of a subtree added up. With a codec, its values are not rounded yet.
 
-    #: The gradients, in the order of their shards.
-    addends: list[Addend]
-    buffer: Buffer
+    Args:
+        addends: the gradients, in the order of their shards.
+    """
 
-    @property
-    def first(self) -> pb.Push:
-        """The header of its first gradient."""
-        return self.addends[0].push
+    __slots__ = ("addends", "buffer", "first")
+
+    def __init__(self, addends: list[Addend], buffer: Buffer) -> None:
+        self.addends = addends
+        self.first = addends[0]
+        self.buffer = buffer
 
     @property
     def node(self) -> Node:
         """The sum's place in the sum tree."""
         return self.first.shard, len(self.addends)
 
-    def header(self, server: int) -> pb.Push:
-        """Return the header of its push to a server. Without other addends and rows, all servers share one."""
-        (first, rows), *rest = self.addends
-        if not (rows or rest):
-            return first
-        header = pb.Push()
-        header.CopyFrom(first)
-        if rows:
-            header.rows = rows[server]
-        for push, rows in rest:
-            addend = header.rest.add(term=push.term, samples=push.samples, loss=push.loss)
-            if push.HasField("denominator"):
-                addend.denominator = push.denominator
-            if rows:
-                addend.rows = rows[server]
-        return header
+    def write_header(self, push: pb.Push, server: int) -> None:
+        """Fill in the header of its push to the server with this number."""
+        first = self.first
+        push.shard = first.shard
+        push.step = first.step
+        push.version = first.version
+        for addend in self.addends:
+            part = push if addend is first else push.rest.add()
+            part.term = addend.term
+            part.samples = addend.samples
+            part.loss = addend.loss
+            if addend.denominator is not None:
+                part.denominator = addend.denominator
+            if addend.rows:
+                part.rows = addend.rows[server]

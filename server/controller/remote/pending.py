@@ -10,7 +10,7 @@ from paramserver.server.controller.remote.remote_partition import RemotePartitio
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.line_search import has_settled
-from paramserver.server.partition.intake import Received
+from paramserver.server.partition.intake import Discarded, Received
 from paramserver.server.partition.partition import Partition
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.v1 import paramserver_pb2 as pb
@@ -34,7 +34,7 @@ class PendingTensors:
         partition: Partition,
         remotes: Sequence[RemotePartition],
         inbox: Inbox,
-        feed: Callable[[ev.Event], None],
+        feed: Callable[[ev.Event | Discarded], None],
     ) -> None:
         self._engine = engine
         self._partition = partition
@@ -62,7 +62,7 @@ class PendingTensors:
                 complete.append(gradient)
             elif self._arrivals.is_here(GradientId.of(header)) and self._engine.check_gradient(header) is not None:
                 self._forget(header.shard, header.term, header.step)
-                self._feed(ev.Pushed((header,)))
+                self._feed(Discarded(header))
         if pulls and self.hold_pull(worker):
             pulls = False
         if complete:

@@ -59,4 +59,4 @@ class ReadingCost:
 
     def expected_count(self, now: float) -> int:
         """Return the number of workers that are still worth waiting for."""
-        return sum(now < until for until in self._expected_until.values())
+        return sum(now < until for until in self._expected_until.values()) if self._expected_until else 0

@@ -53,6 +53,8 @@ class Scorer:
 
     def add_assignments(self, engine: EngineView, name: str, work: list[Assignment]) -> None:
         """Put the scoring that is due in front of a worker's next work."""
+        if self._final is None and not self.validation.is_wanted:
+            return
         if self._final is not None:
             scoring = self._final.assignments(engine, name)
         else:

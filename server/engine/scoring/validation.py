@@ -34,9 +34,11 @@ class Validation:
     def __init__(
         self, job: Job, steps_per_epoch: float, state: ValidationState | None = None, total_epochs: float = math.inf
     ) -> None:
-        self._is_wanted = job.is_scored_by_workers
+        #: Whether the job has any data to score.
+        self.is_wanted = job.is_scored_by_workers
         self._interval = job.data.validate_every * steps_per_epoch if job.data.validation else math.inf
         self._data = job.data
+        self._has_sites = job.data.sites > 0
         #: Whether the validation data has a part for each shard. The worker that sends the first θ reports this.
         self.is_divided = False
         self._patience = job.stop.early_stopping
@@ -53,11 +55,11 @@ class Validation:
     @property
     def adds_sums(self) -> bool:
         """Whether workers send sums in a `ScoringRound`, instead of finished scores."""
-        return self.is_divided or self._data.sites > 0
+        return self.is_divided or self._has_sites
 
     def is_due(self, step: int) -> bool:
         """Return whether θ is to be scored before `step`: an interval has ended since the last validation."""
-        return self._is_wanted and self._intervals(step) > self._intervals(self.state.step)
+        return self.is_wanted and self._intervals(step) > self._intervals(self.state.step)
 
     def expects(self, scored: Scored, version: int, is_finishing: bool) -> bool:
         """Return whether these scores count; duplicates do not. `version` is the current version of θ."""
@@ -66,7 +68,7 @@ class Validation:
 
     def is_unscored(self, version: int) -> bool:
         """Return whether the final θ, at `version`, still has to be scored."""
-        return self._is_wanted and version != self.state.version
+        return self.is_wanted and version != self.state.version
 
     def epochs(self, step: int) -> float:
         """Return the number of epochs before a step."""

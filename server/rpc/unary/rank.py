@@ -9,7 +9,7 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.inbox import CompletePush
 from paramserver.server.engine import events as ev
 from paramserver.server.jobs.job_manager import JobManager
-from paramserver.server.partition.intake import Received, header_of, receive_push
+from paramserver.server.partition.intake import Discarded, Received, header_of, receive_push
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
@@ -104,7 +104,7 @@ class UnaryRank:
             return ""
         if refusal.code is not ev.Code.INVALID:
             # Pass the refused push to the engine anyway, so that the status counts it.
-            self._controller.feed(ev.Pushed((header,)))
+            self._controller.feed(Discarded(header))
         elif engine.policy.has_rounds:
             # Raise only in modes with rounds. In other modes, a version ahead of the server's is normal after a crash.
             raise RequestError(f"the gradient is refused: {refusal.reason}. Send the step and version of your Pull")

@@ -49,6 +49,11 @@ _TORCH_CONVERSIONS = {"float32": ".float()", "float64": ".double()"}
 #: Values by name: a dict, or pairs such as those of PyTorch's `named_parameters()`.
 Named = Mapping[str, Any] | Iterable[tuple[str, Any]]
 
+_EXAMPLE = '{"w": np.zeros(3)}'
+
+#: `int` comes first, because checking for an abstract class is slow.
+_INTEGERS = (int, Integral)
+
 
 class InfiniteValue(NotFinite):
     """A gradient or a loss holds an infinity. `push` tells the server, and raises a plain `NotFinite`."""
@@ -61,7 +66,7 @@ def by_name(label: str, values: Named) -> Mapping[str, Any]:
         pairs = list(values)
         if all(isinstance(pair, tuple) and len(pair) == 2 and isinstance(pair[0], str) for pair in pairs):
             mapping = dict(pairs) if len(dict(pairs)) == len(pairs) else pairs
-    check_mapping(label, mapping, '{"w": np.zeros(3)}')
+    check_mapping(label, mapping, _EXAMPLE)
     return cast(Mapping[str, Any], mapping)
 
 
@@ -262,6 +267,7 @@ def check_names(label: str, names: Collection[str], known: Collection[str]) -> N
             raise ModelError(f"the job has no {label} {name!r}{hint} It has: {', '.join(known) or 'none'}")
 
 
+@np.errstate(over="ignore", invalid="ignore")
 def write_gradient(
     gradient: Any,
     samples: Any,
@@ -288,31 +294,30 @@ def write_gradient(
         gradient = {name: np.zeros_like(view) for name, view in out.items()}
         samples = 0
         loss = 0.0
-    elif not isinstance(samples, int | Integral) or not 1 <= int(samples) <= MAX_PROGRAM_SAMPLES:
+    elif not isinstance(samples, _INTEGERS) or not 1 <= int(samples) <= MAX_PROGRAM_SAMPLES:
         raise ModelError(
             f"samples is {samples!r}, but must be a whole number from 1 to {MAX_PROGRAM_SAMPLES:,}. {NO_DATA_ADVICE}"
         )
     # Convert to a Python int, because a numpy integer would promote the products to float64.
     samples = int(samples)
     loss = math.nan if loss is None else _checked_loss(loss.detach() if _is_torch_tensor(loss) else loss)
-    if not isinstance(gradient, dict) or gradient.keys() != out.keys():
+    if gradient.keys() != out.keys():
         _check_gradient_names(gradient, out, tables)
     rows = {}
     wanted = {}
-    with np.errstate(over="ignore", invalid="ignore"):
-        for name, view in out.items():
-            values = _checked_gradient(name, gradient[name], view.shape, dtype)
-            pushed = old_values[name] - values if name in old_values else values
-            _check_finite(name, values, np.multiply(pushed, samples, out=view))
-        for name, table in tables.items():
-            pair = gradient.get(name, (NO_KEYS, np.empty((0, table.dim), dtype)))
-            if not isinstance(pair, tuple | list) or len(pair) != 2:
-                raise ModelError(f"{name!r} is a table, so its gradient must be a pair (keys, gradients)")
-            keys = _distinct_keys(name, pair[0], pulled_keys.get(name))
-            values = _checked_gradient(name, pair[1], (*keys.given.shape, table.dim), dtype)
-            rows[name] = keys.gather(values, samples)
-            wanted[name] = keys
-            _check_finite(name, values, rows[name])
+    for name, view in out.items():
+        values = _checked_gradient(name, gradient[name], view.shape, dtype)
+        pushed = old_values[name] - values if name in old_values else values
+        _check_finite(name, values, np.multiply(pushed, samples, out=view))
+    for name, table in tables.items():
+        pair = gradient.get(name, (NO_KEYS, np.empty((0, table.dim), dtype)))
+        if not isinstance(pair, tuple | list) or len(pair) != 2:
+            raise ModelError(f"{name!r} is a table, so its gradient must be a pair (keys, gradients)")
+        keys = _distinct_keys(name, pair[0], pulled_keys.get(name))
+        values = _checked_gradient(name, pair[1], (*keys.given.shape, table.dim), dtype)
+        rows[name] = keys.gather(values, samples)
+        wanted[name] = keys
+        _check_finite(name, values, rows[name])
     return Gradient(loss, rows, samples, is_packed=True, is_gathered=True), wanted
 
 
@@ -326,6 +331,7 @@ def _checked_loss(loss: Any) -> float:
 
 
 def _check_gradient_names(gradient: Any, tensors: Collection[str], tables: Collection[str]) -> None:
+    check_mapping("the gradient", gradient, _EXAMPLE)
     check_names("tensor or table", gradient, dict.fromkeys([*tensors, *tables]))
     for name in tensors:
         if name not in gradient:

@@ -351,7 +351,7 @@ class Connection:
                 self._log.warn_of_withdrawn_step(current.step.assignment)
             self._close_step()
             return
-        named = None if gradient is None else by_name("the gradient", gradient)
+        named = gradient if gradient is None or isinstance(gradient, dict) else by_name("the gradient", gradient)
         version = current.step.version if current.pulled_version is None else current.pulled_version
         old_values = self._keep_old_values(current)
         step: Step | None = current.step

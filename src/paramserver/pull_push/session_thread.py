@@ -28,6 +28,9 @@ RANK_IN_USE_HEARTBEATS = 2
 #: The session blocks its event loop this long for a request. Waking it through the loop would slow short steps down.
 _BLOCKING_WAIT_S = 0.01
 
+#: The same for the server's messages. The event loop, which also sends the heartbeats, gets a turn this often.
+_BLOCKING_RECEIVE_S = 0.05
+
 
 class SessionThread:
     """Joins the servers at once, and again whenever a connection breaks."""
@@ -40,7 +43,7 @@ class SessionThread:
         #: Wakes the session if it waits for a request in its event loop; otherwise None.
         self._wake: asyncio.Event | None = None
         self.identity = identity
-        self._session = ProgramSession(identity, init, self)
+        self._session = ProgramSession(identity, init, self, max_blocking_s=_BLOCKING_RECEIVE_S)
         self._loop = new_event_loop()
         self._loop.set_exception_handler(_log_unless_harmless)
         rank_timeout_s = RANK_IN_USE_HEARTBEATS * heartbeat_interval_s(job)
