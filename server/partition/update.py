@@ -35,13 +35,13 @@ T = TypeVar("T")
 CHUNK_BYTES = 1 << 21
 
 #: Bytes that are summed and applied while they are in cache. A power of two, so that it divides a chunk.
-BLOCK_BYTES = 1 << 20
+BLOCK_BYTES = 1 << 18
 
 #: A thread is worth starting for this many blocks.
-BLOCKS_PER_THREAD = 2
+BLOCKS_PER_THREAD = 8
 
 #: Up to this many blocks are checked for NaN on one thread, because waking a second thread would take longer.
-MAX_BLOCKS_CHECKED_SERIALLY = 8
+MAX_BLOCKS_CHECKED_SERIALLY = 32
 
 #: Number of updates between sweeps of the optimizer's state for subnormal numbers, which slow arithmetic down.
 SWEEP_INTERVAL = 16

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from paramserver.server.partition.embeddings import row_kernels
 from paramserver.server.partition.embeddings.column import GrowingColumn
 from paramserver.server.partition.embeddings.copy_on_write import CopyOnWriteView
 from paramserver.server.partition.embeddings.eviction import NO_LIMITS, EvictionLimits, survivors
@@ -18,7 +19,7 @@ from paramserver.server.partition.optimizers import Optimizer, StepInfo
 from paramserver.snapshots.parameters import STATE_PREFIX, TableVersion
 from paramserver.system.mapped_files import row_blocks
 from paramserver.wire.errors import Unreachable
-from paramserver.wire.tensors.embeddings import Keys, Table, initial_rows, put_rows
+from paramserver.wire.tensors.embeddings import Keys, Table, draw_rows, initial_rows, put_rows
 from paramserver.wire.tensors.layout import Array, is_finite
 
 #: Values in a block of rows that is updated at once, so that gradient, θ and state stay in cache.
@@ -236,7 +237,9 @@ class EmbeddingTable:
         self._is_closed = True
 
     def _initial_rows(self, keys: Keys) -> Array:
-        return initial_rows(self._seed, self.name, self.table, keys, self.dtype)
+        compiled = row_kernels.loader.if_loaded(keys.size)
+        draw = draw_rows if compiled is None else compiled.draw_rows[self.dtype]
+        return initial_rows(self._seed, self.name, self.table, keys, self.dtype, draw)
 
     def _find_or_add_rows(self, keys: Keys) -> Array:
         """Return the indices of these keys, and add rows for new keys."""

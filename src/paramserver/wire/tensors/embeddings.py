@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -305,11 +305,30 @@ def mix(words: Words) -> Words:
     return mixed
 
 
-def initial_rows(seed: int, name: str, table: Table, keys: Keys, dtype: np.dtype[Any]) -> Array:
+def draw_rows(rows: Array, columns: int, starts: Words, scale: float) -> None:
+    """Fill the first `columns` of each row from the SplitMix64 stream that begins at its word in `starts`."""
+    block_rows = max(1, min(starts.size, _BLOCK_VALUES // columns))
+    # Flat arrays are faster than broadcasting, which would loop over short rows.
+    counters = np.tile(np.arange(1, columns + 1, dtype=np.uint64) * GOLDEN_GAMMA, block_rows)
+    for first in range(0, starts.size, block_rows):
+        block = slice(first, first + block_rows)
+        states = starts[block].repeat(columns)
+        states += counters[: states.size]
+        rows[block, :columns] = _uniform(mix(states), scale).reshape(-1, columns)
+
+
+def initial_rows(
+    seed: int,
+    name: str,
+    table: Table,
+    keys: Keys,
+    dtype: np.dtype[Any],
+    draw: Callable[[Array, int, Words, float], None] = draw_rows,
+) -> Array:
     """Return the rows of these keys (shape (n,)) before their first update, shape (n, dim).
 
     Column c of a row is word c of a SplitMix64 stream that starts at a hash of seed, table name and key, scaled to
-    [−scale, scale). The last `memory` columns are 0.
+    [−scale, scale). The last `memory` columns are 0. `draw` may be a compiled form of `draw_rows`.
     """
     if not table.scale:
         return np.zeros((keys.size, table.dim), dtype)
@@ -318,15 +337,7 @@ def initial_rows(seed: int, name: str, table: Table, keys: Keys, dtype: np.dtype
     rows[:, columns:] = 0
     digest = hashlib.blake2b(f"{seed}/{name}".encode(), digest_size=8).digest()
     table_seed = np.frombuffer(digest, "<u8").astype(np.uint64)
-    starts = mix(keys.view(np.uint64) ^ table_seed)
-    block_rows = max(1, min(keys.size, _BLOCK_VALUES // columns))
-    # Flat arrays are faster than broadcasting, which would loop over short rows.
-    counters = np.tile(np.arange(1, columns + 1, dtype=np.uint64) * GOLDEN_GAMMA, block_rows)
-    for first in range(0, keys.size, block_rows):
-        block = slice(first, first + block_rows)
-        states = starts[block].repeat(columns)
-        states += counters[: states.size]
-        rows[block, :columns] = _uniform(mix(states), table.scale).reshape(-1, columns)
+    draw(rows, columns, mix(keys.view(np.uint64) ^ table_seed), table.scale)
     return rows
 
 

@@ -1,0 +1,160 @@
+"""The loops over keys and rows for which numpy needs many passes, compiled by numba (the extra `fast`).
+
+Each loop has a twin in numpy, which gives the same bits. A server uses numpy until a background thread has loaded the
+compiled loops, so it keeps answering its workers while numba is imported or compiles.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from functools import cache
+from threading import Thread
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from paramserver.system.memory import available_bytes
+from paramserver.wire.tensors import kernels
+from paramserver.wire.tensors.embeddings import GOLDEN_GAMMA, Keys, mix
+from paramserver.wire.tensors.layout import Array
+
+log = logging.getLogger(__name__)
+
+#: A process loads the loops once numpy has handled this many keys. Small jobs never pay for numba's import.
+MIN_KEYS = 500_000
+
+#: numba takes about 100 MB. With less free memory than this, the tables need it more.
+MIN_FREE_BYTES = 1_000_000_000
+
+
+class RowKernels(NamedTuple):
+    """The compiled forms of the functions below. Those that handle values have one for each dtype."""
+
+    find_keys: Callable[[Array, Array, Keys, np.uint64], Array]
+    index_keys: Callable[[Array, Array, int, int, np.uint64], None]
+    number_keys: Callable[[Keys, Array], tuple[Keys, Array]]
+    add_rows: Mapping[np.dtype[Any], Callable[[Array, Array, Array], None]]
+    draw_rows: Mapping[np.dtype[Any], Callable[[Array, int, Array, float], None]]
+
+
+class _Loader:
+    """Decides when this process loads the loops. It tries only once."""
+
+    def __init__(self) -> None:
+        self._loaded: RowKernels | None = None
+        self._has_tried = not kernels.AVAILABLE
+        self._keys = 0
+
+    def if_loaded(self, keys: int) -> RowKernels | None:
+        """Return the compiled loops; None if the caller has to handle this number of keys with numpy."""
+        if not self._has_tried:
+            self._keys += keys
+            if self._keys >= MIN_KEYS:
+                self._has_tried = True
+                # Not a daemon: a process that exits while LLVM is running can crash.
+                Thread(target=self._load, name="row-kernels", daemon=False).start()
+        return self._loaded
+
+    def _load(self) -> None:
+        if available_bytes() < MIN_FREE_BYTES:
+            return
+        try:
+            self._loaded = compile_all()
+        except Exception as error:
+            log.warning("tables stay on their slower numpy loops, because numba has failed: %r", error)
+
+
+loader = _Loader()
+
+
+@cache
+def compile_all() -> RowKernels:
+    """Compile the loops, or load them from numba's cache."""
+    import numba  # an extra, and slow to import
+
+    def array(dtype: Any, dimensions: int = 1, is_output: bool = False) -> Any:
+        # Inputs are often views of messages, which are read-only and may be unaligned.
+        return numba.types.Array(numba.from_dtype(dtype), dimensions, "C", readonly=not is_output, aligned=is_output)
+
+    numba.extending.register_jitable(mix)
+    integers = array(np.int64)
+    dtypes = np.dtype(np.float32), np.dtype(np.float64)
+    outputs = {dtype: array(dtype, 2, is_output=True) for dtype in dtypes}
+    return RowKernels(
+        kernels.compiled(_find_keys, array(np.int32), integers, integers, numba.uint64),
+        kernels.compiled(
+            _index_keys, array(np.int32, is_output=True), integers, numba.int64, numba.int64, numba.uint64
+        ),
+        kernels.compiled(_number_keys, integers, integers),
+        {dtype: kernels.compiled(_add_rows, outputs[dtype], integers, array(dtype, 2)) for dtype in dtypes},
+        {
+            dtype: kernels.compiled(_draw_rows, outputs[dtype], numba.int64, array(np.uint64), numba.float64)
+            for dtype in dtypes
+        },
+    )
+
+
+def _find_keys(slots: Array, column: Array, keys: Keys, secret: Any) -> Array:
+    """See `KeyIndex.find`."""
+    mask = slots.size - 1
+    first_slots = np.empty(keys.size, np.int64)
+    rows = np.empty(keys.size, np.int64)
+    candidates = np.empty(keys.size, np.int64)
+    # The first three loops have no branches, so the processor waits for many cache misses at once.
+    for i in range(keys.size):
+        first_slots[i] = np.int64(mix(np.uint64(keys[i]) ^ secret)) & mask
+    for i in range(keys.size):
+        rows[i] = slots[first_slots[i]]
+    for i in range(keys.size):
+        candidates[i] = column[max(rows[i], 0)]
+    for i in range(keys.size):
+        if candidates[i] != keys[i]:
+            slot, row, step = first_slots[i], rows[i], 0
+            while row >= 0 and column[row] != keys[i]:
+                step += 1
+                slot = (slot + step) & mask
+                row = slots[slot]
+            rows[i] = row
+    return rows
+
+
+def _index_keys(slots: Array, column: Array, start: int, stop: int, secret: Any) -> None:
+    """See `KeyIndex.add`."""
+    mask = slots.size - 1
+    for row in range(start, stop):
+        slot, step = np.int64(mix(np.uint64(column[row]) ^ secret)) & mask, 0
+        while slots[slot] >= 0:
+            step += 1
+            slot = (slot + step) & mask
+        slots[slot] = row
+
+
+def _number_keys(keys: Keys, order: Array) -> tuple[Keys, Array]:
+    """Return the distinct keys in ascending order, and each key's index among them. `order` sorts the keys."""
+    distinct = np.empty(keys.size, np.int64)
+    places = np.empty(keys.size, np.int64)
+    count = 0
+    for i in order:
+        if count == 0 or keys[i] != distinct[count - 1]:
+            distinct[count] = keys[i]
+            count += 1
+        places[i] = count - 1
+    return distinct[:count], places
+
+
+def _add_rows(total: Array, places: Array, rows: Array) -> None:
+    """Add `rows[i]` to `total[places[i]]`, in the order of i."""
+    for i in range(places.size):
+        target, source = total[places[i]], rows[i]
+        for column in range(source.size):
+            target[column] += source[column]
+
+
+def _draw_rows(rows: Array, columns: int, starts: Array, scale: float) -> None:
+    """See `embeddings.draw_rows`."""
+    for i in range(starts.size):
+        row = rows[i]
+        for column in range(columns):
+            word = mix(starts[i] + np.uint64(column + 1) * GOLDEN_GAMMA)
+            row[column] = (np.int64(word >> np.uint64(11)) * 2.0**-52 - 1.0) * scale
