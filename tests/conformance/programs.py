@@ -104,8 +104,8 @@ class ProgramLoop(OneLoop):
         with mock.patch.object(session_thread, "ProgramSession", self._new_session):
             return await self._run(lambda _client: self._run_programs(ranks), [])
 
-    def _new_session(self, *arguments: Any) -> ProgramSession:
-        self._own.session = ProgramSession(*arguments, transport=self._transport)
+    def _new_session(self, *arguments: Any, **options: Any) -> ProgramSession:
+        self._own.session = ProgramSession(*arguments, transport=self._transport, **options)
         return self._own.session
 
     @property

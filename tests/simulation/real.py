@@ -27,7 +27,7 @@ from paramserver.server.jobs import job_manager as jobs
 from paramserver.server.jobs.durability import checkpointer
 from paramserver.server.jobs.programs import program_jobs
 from paramserver.server.partition import first_parameters, store
-from paramserver.server.partition.embeddings import memory, row_store, undo_log
+from paramserver.server.partition.embeddings import memory, row_kernels, row_store, undo_log
 from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.rpc import control_service as control
@@ -139,6 +139,7 @@ def surroundings(
     scenario: Scenario,
     store_class: type[store.Store],
     engine_class: type[Engine],
+    uses_numba: bool,
 ) -> Iterator[None]:
     """Let the real code run on a simulated clock, network and disk."""
     now = SimpleNamespace(monotonic=lambda: clock.now, perf_counter=lambda: clock.now)
@@ -171,6 +172,10 @@ def surroundings(
             # A reader takes this lock for each part of the keys that it sorts, and for each block.
             put(row_store, "threading", SimpleNamespace(Lock=lambda: PausingLock(_threads())))
             put(undo_log, "ScratchFile", UnnamedFile)
+        # A server changes from numpy to the compiled loops at any moment, so they take turns here.
+        compiled = row_kernels.compile_all() if uses_numba else None
+        loops = itertools.cycle([compiled, compiled, None])
+        put(row_kernels, "loader", SimpleNamespace(if_loaded=lambda _keys: next(loops)))
         put(store, "_store_ids", itertools.count(1))
         texts = _JobTexts()
         put(Job, "from_json", staticmethod(texts.read))

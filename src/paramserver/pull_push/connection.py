@@ -390,8 +390,8 @@ class Connection:
         """Let the server judge whether a value that is not finite is an overflow, and add advice to the error."""
         theta = magnitude([*step.theta.values(), *self._pulled_rows.values()])
         seen = pb.NotFinite(theta=theta, is_infinite=isinstance(error, InfiniteValue))
-        progress = self._calls.poll(self._job_id, not_finite=seen)
-        return NotFinite(f"{error}. {explain_not_finite(self._job, step.version, progress)}")
+        progress = self._calls.poll(self._job_id, not_finite=seen) or pb.PollProgramResponse()
+        return NotFinite(f"{error}. {explain_not_finite(self._job, step.version, progress.warnings)}")
 
     def stop(self, reason: str = "") -> None:
         """End the job for all workers, after this worker's last push, and wait until the result is saved.

@@ -101,9 +101,9 @@ class WorkerLog:
         self.warn(f"waiting for {awaited}")
 
 
-def explain_not_finite(job: Job, version: int, progress: pb.PollProgramResponse | None) -> str:
-    """Return advice on a gradient or a loss that is not finite at this version of θ, given the server's verdict."""
-    for warning in progress.warnings if progress is not None else ():
+def explain_not_finite(job: Job, version: int, warnings: Iterable[pb.ResultWarning]) -> str:
+    """Return advice on a gradient or a loss that is not finite at this version of θ, given the server's warnings."""
+    for warning in warnings:
         if warning.topic == pb.TOPIC_DIVERGED:
             return f"Nothing was pushed, and {warning.text}"
     advice = "Nothing was pushed. Check this step's data for NaN, and your code for log(0) or a division by 0"

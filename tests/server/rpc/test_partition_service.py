@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
@@ -19,6 +18,7 @@ from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.features import PROTOCOL
+from paramserver.wire.transport.framing import Message
 from paramserver.wire.transport.tcp import connect
 from tests.support.protocol import SERVICES
 
@@ -44,14 +44,11 @@ class RecordingChannel(DataChannel):
     """A data channel that only records its messages."""
 
     def __init__(self, said: list[tuple[str, int]]) -> None:
-        self.outbox = deque()
         self._said = said
 
-    def flush(self) -> None:
-        for (data,) in self.outbox:
-            assert isinstance(data, bytes)
-            self._said.append(("line", pb.FollowResponse.FromString(data).beat.version))
-        self.outbox.clear()
+    def send(self, message: Message) -> None:
+        assert isinstance(message, bytes)
+        self._said.append(("line", pb.FollowResponse.FromString(message).beat.version))
 
 
 class Call:

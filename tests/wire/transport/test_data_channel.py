@@ -41,8 +41,7 @@ class End:
         self.news.set()
 
     def send(self, *messages: Message) -> None:
-        self.line.outbox.append(messages)
-        self.line.flush()
+        self.line.send_all(messages)
 
     async def until(self, count: int) -> None:
         async with asyncio.timeout(10):

@@ -13,12 +13,16 @@ from hypothesis import strategies as st
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import method_loader
 from paramserver.server.partition.decoder import Decoder
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, TensorError
 from paramserver.wire.job.methods import resolve
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Layout
-from paramserver.worker.exchange.chunks import Chunk, send_chunks
+from paramserver.wire.transport.framing import Message, decode_worker_message, whole
+from paramserver.worker.exchange.buffers import Buffer
+from paramserver.worker.exchange.chunks import Chunk
 from paramserver.worker.exchange.compression import Encoder
+from paramserver.worker.exchange.server import Server
 from tests.support.workloads.compressors import SIGN, TOP_K
 
 Array = np.ndarray[Any, Any]
@@ -94,25 +98,22 @@ def test_lazily_encoded_chunks_are_the_same(wire: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("wire", [{"push": "bf16"}, {"push": SIGN, "exact_every": 1}], ids=str)
-def test_the_last_chunk_is_marked_as_last(wire: dict[str, Any]) -> None:
-    sent: list[list[bytes]] = []
+def test_only_the_last_chunk_asks_for_work(wire: dict[str, Any]) -> None:
+    sent: list[list[tuple[int, bool]]] = []
 
-    class DataChannel:
-        async def send_all(self, messages: list[bytes]) -> None:
-            sent.append(list(messages))
-
-    told: list[tuple[int, bool]] = []
-
-    def framed(start: int, chunk: Array, is_last: bool) -> bytes:
-        told.append((start, is_last))
-        return chunk.tobytes()
+    class Recording:
+        async def send_all(self, messages: list[Message]) -> None:
+            pushes = [decode_worker_message(whole(message))[0].push for message in messages]
+            sent.append([(push.offset, push.pull) for push in pushes])
 
     [chunks] = encoder_of(job(**wire), LAYOUT, [CHUNK]).encode_lazily(gradients(1)[0], (0, 1), 0)
-    line: Any = DataChannel()
-    asyncio.run(send_chunks(line, chunks, framed))
-    assert told == [(0, False), (CHUNK, True)]
-    # Chunks share a buffer, so each is sent before the next one is encoded.
-    assert [len(messages) for messages in sent] == ([2] if isinstance(chunks, list) else [1, 1])
+    stream: Any = Recording()
+    server = Server(stream, on_message=stream.send_all)
+    server.hold(LAYOUT, np.empty(LAYOUT.size, LAYOUT.dtype), None)
+    asyncio.run(server.push(pb.TrainRequest(), chunks, True, Buffer(0, LAYOUT, is_shared=False)))
+    first, last = (0, False), (CHUNK, True)
+    # Lazy chunks share a buffer, so each is sent before the next one is encoded.
+    assert sent == ([[first, last]] if isinstance(chunks, list) else [[first], [last]])
 
 
 def test_chunks_for_one_server_without_shared_memory_reuse_one_buffer() -> None:

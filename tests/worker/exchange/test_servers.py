@@ -16,6 +16,13 @@ from paramserver.wire.transport.framing import Message, whole
 from paramserver.worker.exchange.server import Server
 from paramserver.worker.exchange.servers import Servers
 
+#: Only a server that shares memory looks at the buffer of a push.
+UNSHARED: Any = None
+
+
+def push_of(version: int) -> pb.TrainRequest:
+    return pb.TrainRequest(push=pb.Push(version=version))
+
 
 async def _ignore(_message: pb.TrainResponse, _payload: memoryview) -> None:
     pass
@@ -115,7 +122,7 @@ def prefetched(
         partition = holding(theta, stream)
         await partition.pull(3, in_step=True)
         assert stream.destination is None
-        await partition.push(pb.Push(version=3), [(0, np.ones(1)), (1, np.ones(1))], pulls_next=True)
+        await partition.push(push_of(3), [(0, np.ones(1)), (1, np.ones(1))], True, UNSHARED)
         assert stream.destination(0, 8).tobytes() == theta.tobytes()
         await partition.pull(wanted, in_step=in_step)
         return stream
@@ -164,7 +171,7 @@ def test_a_prefetch_from_the_previous_job_is_ignored() -> None:
 
         stream.receive = receive  # type: ignore[method-assign]
         partition = holding(theta, stream)
-        await partition.push(pb.Push(version=8), [(0, np.ones(1))], pulls_next=True)
+        await partition.push(push_of(8), [(0, np.ones(1))], True, UNSHARED)
         partition.start_job("next")
         partition.hold(Layout.of({"w": theta}, "float64"), theta, None)
         await partition.pull(0, in_step=True)

@@ -56,8 +56,7 @@ class Server:
 
     def say(self, *messages: bytes) -> None:
         assert self.line is not None
-        self.line.outbox.append(messages)
-        self.line.flush()
+        self.line.send_all(messages)
 
 
 def conversation(
@@ -109,6 +108,35 @@ def test_messages_keep_their_order_from_before_the_move_to_the_end_of_the_stream
         assert await stream.receive() is None
 
     conversation(talk, ahead=(refusal(0), refusal(1)))
+
+
+def test_a_stream_that_blocks_the_event_loop_still_gives_other_tasks_a_turn() -> None:
+    async def talk(stream: Stream, server: Server) -> None:
+        loop = asyncio.get_running_loop()
+        turns = []
+
+        async def exchange(step: int) -> None:
+            loop.call_soon(turns.append, step)
+            server.say(refusal(step))
+            assert await steps(stream, 1) == [step]
+
+        stream.max_blocking_s = 0.5
+        await exchange(0)
+        # These two messages are read without the event loop, even on a slow machine.
+        stream._blocks_until += 60
+        await exchange(1)
+        await exchange(2)
+        assert turns == [0]
+        stream._blocks_until -= 60
+        # This message is sent only once the loop runs again.
+        loop.call_soon(server.say, refusal(3))
+        assert await steps(stream, 1) == [3]
+        assert turns == [0, 1, 2]
+        server.cancel()
+        server.ending.set_result(grpc.aio.EOF)
+        assert await stream.receive() is None
+
+    conversation(talk)
 
 
 def test_waiting_calls_are_woken_when_the_stream_ends() -> None:
