@@ -198,7 +198,11 @@ class Updater:
                 return gradient_norm
             blocks = [[gradient[place]] for place in self._block_ranges]
             scale = 1.0
-        scale *= staleness_factor
+        self._update_blocks(theta, blocks, scale * staleness_factor, info, sweeps=version % SWEEP_INTERVAL == 0)
+        return gradient_norm
+
+    def _update_blocks(self, theta: Array, blocks: GradientBlocks, scale: float, info: StepInfo, sweeps: bool) -> None:
+        """Sum, scale and apply the gradient one block at a time. With `sweeps`, drop subnormal numbers too."""
         optimizer = self._optimizer
         update_by_terms = optimizer.update_by_terms
 
@@ -221,11 +225,10 @@ class Updater:
                 else:
                     _add_up(terms, scale, summed)
                     optimizer.update(block, summed, state, info, scratch)
-                if version % SWEEP_INTERVAL == 0:
+                if sweeps:
                     drop_subnormal(state, summed)
 
         self.run_on_threads(update_share)
-        return gradient_norm
 
     @property
     def outcome(self) -> Ending | None:

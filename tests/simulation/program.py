@@ -189,7 +189,7 @@ class _SessionTask:
         return None
 
     def request(self, step: Step, request: Request) -> None:
-        if request is Ask.NEXT_STEP:
+        if request in (Ask.NEXT_STEP, Ask.GIVE_BACK):
             self._world.allow_again(step.assignment)
         self._requests.put_nowait((step, request))
 

@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 #: A process loads the loops once numpy has handled this many keys. Small jobs never pay for numba's import.
 MIN_KEYS = 500_000
 
-#: numba takes about 100 MB. With less free memory than this, the tables need it more.
+#: numba takes about 65 MB, besides its libraries. With less free memory than this, the tables need it more.
 MIN_FREE_BYTES = 1_000_000_000
 
 
