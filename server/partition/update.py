@@ -38,7 +38,7 @@ CHUNK_BYTES = 1 << 21
 BLOCK_BYTES = 1 << 18
 
 #: A thread is worth starting for this many blocks.
-BLOCKS_PER_THREAD = 8
+BLOCKS_PER_THREAD = 16
 
 #: Up to this many blocks are checked for NaN on one thread, because waking a second thread would take longer.
 MAX_BLOCKS_CHECKED_SERIALLY = 32
