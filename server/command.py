@@ -14,6 +14,7 @@ from typing import Annotated
 import typer
 from threadpoolctl import threadpool_limits
 
+from paramserver.server.partition.embeddings import row_kernels
 from paramserver.system.linux.malloc import keep_freed_memory
 from paramserver.system.signals import exit_now
 from paramserver.system.sockets import run
@@ -157,6 +158,7 @@ def serve(
     load = _choose_loader(context, base, unrestricted)
     log_to_stderr(log_format)
     keep_freed_memory()
+    row_kernels.loader.allow()
     try:
         if state is not None:
             # Check this first, because setting up the key moves it out of a backup.

@@ -138,7 +138,7 @@ async def _connect_and_work(locate: Locate, worker_session: Conversation) -> _At
 
 
 class _Outage:
-    """The time since the worker was last connected: when to give up, and what to tell the user meanwhile."""
+    """Tracks the time since the last connection. Decides when to give up, and what to log."""
 
     def __init__(self, patience_s: float, name_timeout_s: float) -> None:
         self._patience_s = patience_s

@@ -183,7 +183,7 @@ class WorkerSession:
                 work.version = await self._exchange.pull(work)
             except WorkAbandoned:
                 return False
-        # Work without assignments is not a repetition: it makes the worker ask again.
+        # Accept work without assignments, because the worker must answer it with another pull.
         return not work.assignments or bool(self.servers.sent.remove_repeated(work))
 
     async def _begin_turn(self, work: pb.Work) -> Turn | None:

@@ -11,13 +11,13 @@ from paramserver.server.engine.events import Effect
 class EventContext:
     """All parts of an engine share one context, and `Engine.handle` resets it for each event.
 
-    Code that runs between two events, such as a status query, must not use it: it takes the time as an argument.
+    Status queries and other code that runs between events must take the time as an argument instead.
     """
 
     __slots__ = ("effects", "now")
 
     def __init__(self, now: float = 0.0) -> None:
-        #: The time of the event, in monotonic seconds.
+        #: The time of the event, in monotonic seconds. After the job has ended, the time of its end.
         self.now = now
         #: The effects that the event has caused so far, in order.
         self.effects: list[Effect] = []

@@ -55,7 +55,7 @@ class FollowerEngine:
     """The state machine of one job on a follower; its leases have terms above `term`."""
 
     def __init__(self, job: Job, term: int = 0) -> None:
-        #: A follower knows only one end, `DONE`.
+        #: On a follower, the only final phase is `DONE`.
         self.phase = Phase.STATISTICS
         self.reason = ""
         self.version = 0

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.pull_push.step_source import StepSource
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.servers import Servers
 from tests.support.workloads.counting import ONE, connect
@@ -65,6 +67,22 @@ def test_between_steps_a_pull_raises_and_the_loop_can_continue(cluster: Cluster,
         with pytest.raises(ps.RolledBack, match=r"from version 3 to 1 .* server\.checkpoint"):
             row_versions(server)
         assert finish(server, steps) == [1, 2, 3, 4]
+
+
+def test_a_pull_that_is_interrupted_while_it_reconnects_can_be_repeated(
+    cluster: Cluster, count: int, killed: int
+) -> None:
+    servers = Servers(cluster, count, keep=True)
+    server, steps = after_three_steps(servers)
+    with server:
+        assert dense_version(server) == 3
+        assert server.checkpoint()
+        servers.kill(killed)
+        # The pull finds that its step is lost, and Ctrl-C comes while it waits for the next one.
+        with patch.object(StepSource, "peek_step", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+            row_versions(server)
+        assert row_versions(server) == {3}
+        assert finish(server, steps) == [3, 4]
 
 
 def test_a_step_is_marked_as_withdrawn_and_gets_real_rows_through_further_crashes(

@@ -24,9 +24,10 @@ class Buffer:
         self.views = layout.views(self.flat)
         #: The first shard of the push that the buffer holds; None if it has been reused since.
         self.pushed_shard: int | None = None
-        #: The version of θ that a server computes from this buffer in shared memory; -1 if it was never lent to a
-        #: server.
-        self.lent_until_version = -1
+        #: The version of θ that a server computes from this buffer in shared memory; None if no server needs it.
+        self.lent_until_version: int | None = None
+        #: Whether a server has ever read it in shared memory, and so keeps it mapped.
+        self.was_lent = False
         #: The last turn in which the buffer was acquired.
         self.last_used_turn = 0
 
@@ -47,16 +48,12 @@ class SendBuffers:
         """Begin work at this version of θ: free all buffers except those that a server has yet to apply."""
         self._turn += 1
         # Free the newest buffer if it is idle, unless a server has mapped it, in which case no memory would be saved.
-        if (
-            self._all
-            and self._all[-1].last_used_turn < self._turn - MAX_IDLE_TURNS
-            and self._all[-1].lent_until_version < 0
-        ):
+        if self._all and self._all[-1].last_used_turn < self._turn - MAX_IDLE_TURNS and not self._all[-1].was_lent:
             self._all.pop().pushed_shard = None
             self._last_pushed = {
                 shard: buffer for shard, buffer in self._last_pushed.items() if buffer.pushed_shard == shard
             }
-        self._free = [buffer for buffer in reversed(self._all) if buffer.lent_until_version <= version]
+        self._free = [buffer for buffer in reversed(self._all) if (buffer.lent_until_version or 0) <= version]
 
     def acquire(self, is_shared: bool) -> Buffer:
         """Return a free buffer; a new one is in shared memory if `is_shared` is set."""
@@ -78,6 +75,7 @@ class SendBuffers:
         self._last_pushed[shard] = buffer
         if is_lent:
             buffer.lent_until_version = version + 1
+            buffer.was_lent = True
         else:
             self.release(buffer)
 

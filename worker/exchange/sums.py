@@ -45,7 +45,7 @@ class Sum:
         return self.first.shard, len(self.addends)
 
     def write_header(self, push: pb.Push, server: int) -> None:
-        """Fill in the header of its push to the server with this number."""
+        """Write this sum's header into the push for server number `server`."""
         first = self.first
         push.shard = first.shard
         push.step = first.step

@@ -34,7 +34,7 @@ class Validation:
     def __init__(
         self, job: Job, steps_per_epoch: float, state: ValidationState | None = None, total_epochs: float = math.inf
     ) -> None:
-        #: Whether the job has any data to score.
+        #: Whether workers score validation data, or test data at their sites.
         self.is_wanted = job.is_scored_by_workers
         self._interval = job.data.validate_every * steps_per_epoch if job.data.validation else math.inf
         self._data = job.data

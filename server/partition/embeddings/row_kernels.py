@@ -1,13 +1,16 @@
-"""The loops over keys and rows for which numpy needs many passes, compiled by numba (the extra `fast`).
+"""The loops over the keys and rows of tables, compiled by numba (the extra `fast`).
 
-Each loop has a twin in numpy, which gives the same bits. A server uses numpy until a background thread has loaded the
+Each loop has a numpy version with bit-identical results. A server uses numpy until a background thread has loaded the
 compiled loops, so it keeps answering its workers while numba is imported or compiles.
+
+numba's cache depends only on this file, so touch it after changing `mix` or `GOLDEN_GAMMA`.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cache
 from threading import Thread
 from typing import Any, NamedTuple
@@ -24,7 +27,7 @@ log = logging.getLogger(__name__)
 #: A process loads the loops once numpy has handled this many keys. Small jobs never pay for numba's import.
 MIN_KEYS = 500_000
 
-#: numba takes about 65 MB, besides its libraries. With less free memory than this, the tables need it more.
+#: Minimum free memory for loading numba, which takes about 65 MB plus its libraries.
 MIN_FREE_BYTES = 1_000_000_000
 
 
@@ -43,17 +46,22 @@ class _Loader:
 
     def __init__(self) -> None:
         self._loaded: RowKernels | None = None
-        self._has_tried = not kernels.AVAILABLE
+        self._may_load = False
         self._keys = 0
 
+    def allow(self) -> None:
+        """Let this process load the loops. Only servers do: a user's process might fork or exit during compilation."""
+        self._may_load = kernels.AVAILABLE
+
     def if_loaded(self, keys: int) -> RowKernels | None:
-        """Return the compiled loops; None if the caller has to handle this number of keys with numpy."""
-        if not self._has_tried:
+        """Count this number of keys towards `MIN_KEYS`. Return the compiled loops, or None if they are not loaded."""
+        if self._may_load:
             self._keys += keys
             if self._keys >= MIN_KEYS:
-                self._has_tried = True
-                # Not a daemon: a process that exits while LLVM is running can crash.
-                Thread(target=self._load, name="row-kernels", daemon=False).start()
+                self._may_load = False
+                # Stay on numpy if the system allows no more threads.
+                with suppress(RuntimeError):
+                    Thread(target=self._load, name="row-kernels", daemon=True).start()
         return self._loaded
 
     def _load(self) -> None:
@@ -62,7 +70,7 @@ class _Loader:
         try:
             self._loaded = compile_all()
         except Exception as error:
-            log.warning("tables stay on their slower numpy loops, because numba has failed: %r", error)
+            log.warning("the tables keep using their slower numpy loops, because numba has failed: %r", error)
 
 
 loader = _Loader()
@@ -101,7 +109,7 @@ def _find_keys(slots: Array, column: Array, keys: Keys, secret: Any) -> Array:
     first_slots = np.empty(keys.size, np.int64)
     rows = np.empty(keys.size, np.int64)
     candidates = np.empty(keys.size, np.int64)
-    # The first three loops have no branches, so the processor waits for many cache misses at once.
+    # The first three loops have no branches, so the processor can overlap their cache misses.
     for i in range(keys.size):
         first_slots[i] = np.int64(mix(np.uint64(keys[i]) ^ secret)) & mask
     for i in range(keys.size):

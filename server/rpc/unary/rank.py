@@ -24,7 +24,7 @@ class UnaryRank:
     because the shard's clock says which step comes next.
 
     Args:
-        on_grant: called whenever the engine lets the rank proceed; see `Session.on_grant`.
+        intercept_grant: called whenever the engine lets the rank proceed; see `Session.intercept_grant`.
 
     Raises:
         Busy, Unreachable: if a worker on a stream has the rank.
@@ -37,7 +37,7 @@ class UnaryRank:
         rank: int,
         key: KeyIdentity,
         host: str,
-        on_grant: Callable[[ev.Grant], bool],
+        intercept_grant: Callable[[ev.Grant], bool],
     ) -> None:
         self._jobs = jobs
         self._controller = controller
@@ -50,13 +50,13 @@ class UnaryRank:
             jobs.programs.claim_rank(join)
             # A closed session discards the messages that a stream would carry.
             session = Session(join, key=key, totals=jobs.totals, is_unary=True, closed=True, has_left=True)
-            session.on_grant = on_grant
+            session.intercept_grant = intercept_grant
             jobs.join(session)
         self.session = session
         jobs.programs.note_presence()
 
     def ask_for_work(self) -> bool:
-        """Return whether the policy lets the rank proceed. If it does not, `on_grant` is called once it does."""
+        """Return whether the policy lets the rank proceed. If it does not, `intercept_grant` is called once it does."""
         name = self.session.name
         shard = self._shard
         engine = self._controller.engine

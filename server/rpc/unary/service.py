@@ -152,9 +152,11 @@ class ParameterService(ParameterServiceServicer):
         return self._programs.record_of(name, identity_of(context)).job_id
 
     def _rank(self, controller: Controller, rank: int, context: Context) -> UnaryRank:
-        return UnaryRank(self._jobs, controller, rank, identity_of(context), caller_address(context), self._on_grant)
+        return UnaryRank(
+            self._jobs, controller, rank, identity_of(context), caller_address(context), self._intercept_grant
+        )
 
-    def _on_grant(self, _grant: Grant) -> bool:
+    def _intercept_grant(self, _grant: Grant) -> bool:
         self._granted.set()
         self._granted = asyncio.Event()
         return True
@@ -183,7 +185,7 @@ def _ignores_init(controller: Controller, init: dict[str, Array]) -> bool:
 def _checked_push(request: api.PushRequest, controller: Controller, layout: Layout) -> tuple[pb.Push, Array]:
     """Return a push as a worker would send it on a stream."""
     samples = request.samples if request.HasField("samples") else 1
-    if reason := why_invalid_push(controller.job, samples, request.HasField("loss")):
+    if reason := why_invalid_push(controller.job, is_empty=not samples, has_loss=request.HasField("loss")):
         raise RequestError(reason)
     if not math.isfinite(request.loss):
         raise RequestError(f"loss is {request.loss}, but must be finite")

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
 from typing import Self, SupportsFloat
 
 from numpy.typing import ArrayLike
@@ -56,7 +57,7 @@ class _Stage(Enum):
     ARRIVED = auto()
     #: The program computes its gradient.
     COMPUTING = auto()
-    #: The step was lost or the job was stopped, while the program was computing. Its push is dropped.
+    #: While the program was computing, the step was lost or the job was stopped. The push will be dropped.
     OBSOLETE = auto()
 
 
@@ -64,15 +65,15 @@ class _Stage(Enum):
 class _OpenStep:
     """A step that has arrived and is not pushed yet."""
 
-    #: After a reconnection, the server assigns the same step again, which then replaces this one.
+    #: Replaced if the server assigns the same step again after a reconnection.
     step: Step
     stage: _Stage = _Stage.ARRIVED
     #: When `steps` yielded it.
     began_at: float = 0.0
-    #: The version of θ at its first pull, which decides its staleness; None before that pull.
+    #: The version of θ at the step's first pull, which decides its staleness; None before that pull.
     pulled_version: int | None = None
-    #: The tensors of `Job.pushed_as_values` at its first pull. Later pulls return the same values, so that each pushed
-    #: change refers to a single old value.
+    #: The tensors of `Job.pushed_as_values` at the step's first pull. Later pulls return the same values, so that each
+    #: pushed change refers to a single old value.
     old_values: dict[str, Array] = field(default_factory=dict)
 
 
@@ -242,12 +243,12 @@ class Connection:
         return step.theta
 
     def _with_current_theta(self, current: _OpenStep) -> Step | None:
-        """Return the step whose θ a pull gets; None if the job has ended. Outside rounds, that θ is the newest."""
+        """Return the step that holds the θ to pull, or None if the job has ended. Outside rounds, refresh θ first."""
         step: Step | None = current.step
         if current.step.is_in_round or current.stage is _Stage.OBSOLETE:
             return step
         if time.perf_counter() >= current.step.arrived_at + FRESH_S and not self._source.refresh(current.step):
-            step = self._source.offered_step()
+            step = self._source.peek_step()
             self._replace_step(current, step)
         if current.stage is _Stage.COMPUTING and current.pulled_version is None:
             current.pulled_version = current.step.version
@@ -262,17 +263,19 @@ class Connection:
         keys = {name: wanted[name].keys if name in wanted else NO_KEYS for name in self._tables}
         while (current := self._current_step()) is not None:
             # The program must still finish an obsolete step, so it gets the rows of the step that follows.
-            step = self._source.offered_step() if current.stage is _Stage.OBSOLETE else current.step
+            step = self._source.peek_step() if current.stage is _Stage.OBSOLETE else current.step
             if step is None:
                 break
             if (rows := self._source.pull_rows(step, keys)) is not None:
                 self._check_version(step.version)
                 return rows
-            # That step is lost too.
-            if current.stage is _Stage.OBSOLETE:
+            # The connection broke, and that step was lost with it.
+            if current.stage is _Stage.ARRIVED:
+                self._open_step = None
+            elif current.stage is _Stage.OBSOLETE:
                 self._source.next_step()
             else:
-                self._replace_step(current, self._source.offered_step())
+                self._replace_step(current, self._source.peek_step())
         rows, version = self._calls.read_rows(self._job_id, wanted)
         if version != self._result()[1]:
             raise JobFailed("the job has continued since this loop ended: get its current rows with ps.read")
@@ -283,8 +286,9 @@ class Connection:
         """Continue after a lost connection. A rank usually gets its step again, so the program need not notice."""
         is_computing = lost.stage is _Stage.COMPUTING
         if offered is not None and (not is_computing or is_same_step(offered.assignment, lost.step.assignment)):
-            lost.step = offered
+            # Take the step that was peeked at. This does not wait.
             self._source.next_step()
+            lost.step = offered
         elif is_computing:
             lost.stage = _Stage.OBSOLETE
 
@@ -345,31 +349,30 @@ class Connection:
             ModelError: if a name, a shape or a type is wrong, or a value is not finite. You can then push again.
             RequestError: if the step was already pushed, or the call is outside the loop.
         """
-        current = self._step_to_push(gradient is None, loss is not None)
+        current = self._step_to_push(is_empty=gradient is None, has_loss=loss is not None)
         if current.stage is _Stage.OBSOLETE:
             if self._source.end is None:
-                self._log.warn_of_withdrawn_step(current.step.assignment)
+                self._log.warn_of_obsolete_step(current.step.assignment)
             self._close_step()
             return
         named = gradient if gradient is None or isinstance(gradient, dict) else by_name("the gradient", gradient)
         version = current.step.version if current.pulled_version is None else current.pulled_version
         old_values = self._keep_old_values(current)
-        step: Step | None = current.step
-        while step is not None:
+
+        def send(step: Step) -> None:
             try:
                 copied, wanted = write_gradient(
                     named, samples, loss, step.buffer, self._tables, self._pulled_keys, old_values
                 )
             except NotFinite as error:
-                raise self._with_advice(error, step) from None
+                raise NotFinite(f"{error}. {self._report_not_finite(step, error)}") from None
             self._close_step()
             computing_s = time.perf_counter() - current.began_at
             self._source.push(step, Push(copied, wanted, min(version, step.version), computing_s))
-            if not self._waits_for_outcome:
-                return
-            # If the gradient is lost, send it again, so that the program need not repeat the step.
-            self._source.wait_until_confirmed()
-            step = self._source.repeated_step(step)
+
+        send(current.step)
+        if self._waits_for_outcome:
+            self._source.resend_until_confirmed(current.step, send)
 
     def _step_to_push(self, is_empty: bool, has_loss: bool) -> _OpenStep:
         """Return the step that the program has computed; raise `RequestError` if it may not push."""
@@ -377,7 +380,7 @@ class Connection:
         if current is None or current.stage is _Stage.ARRIVED:
             self._check_open()
             raise RequestError("there is no step to push: call push once in each pass of `for step in server.steps()`")
-        if reason := why_invalid_push(current.step.job, 0 if is_empty else 1, has_loss):
+        if reason := why_invalid_push(current.step.job, is_empty, has_loss):
             raise RequestError(reason)
         return current
 
@@ -386,12 +389,12 @@ class Connection:
         self._returned_version = None
         self.is_withdrawn = False
 
-    def _with_advice(self, error: NotFinite, step: Step) -> NotFinite:
-        """Let the server judge whether a value that is not finite is an overflow, and add advice to the error."""
+    def _report_not_finite(self, step: Step, error: NotFinite) -> str:
+        """Let the server judge whether a value that is not finite is an overflow, and return advice for the user."""
         theta = magnitude([*step.theta.values(), *self._pulled_rows.values()])
         seen = pb.NotFinite(theta=theta, is_infinite=isinstance(error, InfiniteValue))
         progress = self._calls.poll(self._job_id, not_finite=seen) or pb.PollProgramResponse()
-        return NotFinite(f"{error}. {explain_not_finite(self._job, step.version, progress.warnings)}")
+        return explain_not_finite(self._job, step.version, progress.warnings)
 
     def stop(self, reason: str = "") -> None:
         """End the job for all workers, after this worker's last push, and wait until the result is saved.
@@ -412,7 +415,8 @@ class Connection:
             if is_running and (lost := self._describe_lost_pushes(progress)):
                 error_class = JobFailed if self._may_repeat else RolledBack
                 raise error_class(f"{lost}. So the job is not stopped: run this worker again")
-        self._source.stop_and_wait(lambda: self._calls.stop(self._job_id, reason, leaving_rank), leaving_rank is None)
+        stop = partial(self._calls.stop, self._job_id, reason, leaving_rank)
+        self._source.stop_and_wait(stop, is_deliberate=leaving_rank is None)
         # Drop any push that the rest of the loop body still makes.
         if self._open_step is not None and self._open_step.stage is _Stage.COMPUTING:
             self._open_step.stage = _Stage.OBSOLETE
@@ -458,7 +462,7 @@ class Connection:
         if progress is None:
             self._log.warn("the server does not answer. If it has crashed, the pushes since its snapshot are lost")
         elif lost := self._describe_lost_pushes(progress):
-            self._source.report_rollback(lost)
+            self._source.warn_or_raise_rollback(lost)
 
     def __enter__(self) -> Self:
         self._check_open()

@@ -27,11 +27,11 @@ class PushHistory:
         self.rollback = pb.Rollback()
         #: The step of the last push of each shard, unless it was refused.
         self._pushed_steps: dict[int, int] = {}
-        #: The last step of each shard that θ is known to have included, since this worker last reported a rollback.
+        #: The last step of each shard that is known to be applied. Cleared when a rollback is reported.
         self._applied_steps: dict[int, int] = {}
         #: Whether the server has rolled back to a snapshot, and the program has not yet begun to repeat its steps.
         self._has_rolled_back = False
-        #: The version of the last step, or the one after it once the server has applied that step's gradient.
+        #: The version of θ in the last step, plus one if the server has acknowledged an update since.
         self._version = 0
         self._is_push_empty = False
         #: `Rollback.term` at the first step since this worker last reported a rollback; None before that step.
@@ -85,7 +85,7 @@ class PushHistory:
         self.mark_rollback_reported()
 
     def mark_rollback_reported(self) -> None:
-        """Make `is_rollback_new` false, until the server describes a rollback that follows the next step."""
+        """Mark the current rollback as reported. Tracking restarts at the next step."""
         self._first_term = None
 
     @property
@@ -121,7 +121,7 @@ class PushHistory:
 
     def describe_rollback(self, rollback: pb.Rollback) -> str:
         """Return the words that follow "θ" in a message about a rollback."""
-        # After a rollback, the version of the last step is no longer the lost one.
+        # Once the rollback is recorded, `_version` is the restored version, not the lost one.
         lost_version = max(0 if self._has_rolled_back else self._version, rollback.from_version)
         if lost_version <= rollback.to_version:
             # Only an empty push is lost.

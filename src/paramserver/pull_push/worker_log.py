@@ -58,7 +58,7 @@ class WorkerLog:
         advice = "" if is_launched() else f". To start a new run instead, {how_to_rename()}"
         self.warn(f"{verb} at step {self._step_number(assignment)}{advice}")
 
-    def warn_of_withdrawn_step(self, assignment: pb.Assignment) -> None:
+    def warn_of_obsolete_step(self, assignment: pb.Assignment) -> None:
         """Log that a push is dropped, because its step is obsolete."""
         number = self._step_number(assignment)
         self.warn(f"the push of step {number} does not count, because the server has withdrawn the step")
@@ -78,7 +78,7 @@ class WorkerLog:
             self.warn(f"a push did not count, which is normal with backup_workers or max_delay: {printable(reason)}")
 
     def summarise_late_pushes(self) -> None:
-        """Log the number of refused pushes, unless each had its own line."""
+        """Log the total if more than one push was refused."""
         if self._late_pushes > 1:
             self.warn(f"in all, {self._late_pushes} pushes were too late to count")
 
@@ -92,7 +92,7 @@ class WorkerLog:
         self._wait_pause_s = min(2 * self._wait_pause_s, REMINDER_INTERVAL_S)
 
     def warn_of_wait(self, awaited: str, servers: int) -> None:
-        """Log what this worker waits for, given what the job waits for; see `ranks.name_workers`."""
+        """Log what this worker waits for. `awaited` describes what blocks the job; see `ranks.name_workers`."""
         identity = self._session.identity
         own_name = f"rank {identity.accepts[0]}" if identity.accepts else f"worker {identity.name}"
         if f"{own_name} (" in awaited:

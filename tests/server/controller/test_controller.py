@@ -64,7 +64,7 @@ def test_a_pull_of_an_old_stream_is_not_answered_on_the_new_one() -> None:
         run.feed(ev.Joined("a"))
         answer = waiting(run)
         run.feed(ev.Pulled("a"))
-        run.sessions["a"] = Session(pb.Join(worker="a"), on_grant=grants.append)
+        run.sessions["a"] = Session(pb.Join(worker="a"), intercept_grant=grants.append)
         run.feed(ev.Joined("a"))
         answer.set_result(pb.FollowResponse())
         await run.inbox.until_handled()

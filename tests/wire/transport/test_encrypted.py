@@ -190,3 +190,15 @@ def test_a_length_out_of_bounds_is_refused_before_anything_is_read(ends: tuple[s
     ends[0].send(b"\xff\xff\xff\x7f")
     with pytest.raises(Unreachable, match="record of 2147483647 bytes"):
         sealing(ends[1], True).read(memoryview(bytearray(100)))
+
+
+def test_a_write_that_gets_no_memory_leaves_nothing_half_sent(
+    ends: tuple[socket.socket, socket.socket], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sender = sealing(ends[0], is_server=False)
+    with monkeypatch.context() as patch:
+        patch.setattr(encrypted, "_borrow_record", Mock(side_effect=MemoryError))
+        with pytest.raises(MemoryError):
+            sender.write([b"lost"])
+    assert sender.unsent == 0
+    assert carried(sender, sealing(ends[1], is_server=True), [b"next"], room=10) == b"next"

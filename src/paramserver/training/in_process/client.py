@@ -134,7 +134,7 @@ class Training:
         """Return the server's side of a new stream."""
         session = self.sessions[join.worker] = Session(join)
         if self.direct is not None:
-            session.on_grant = self.direct.accept_grant
+            session.intercept_grant = self.direct.accept_grant
         secret = session.offer_memory() if self._offers_memory() else b""
         welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, memory_secret=secret)
         session.send(encode(pb.TrainResponse(welcome=welcome)))

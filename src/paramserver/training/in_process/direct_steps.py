@@ -59,7 +59,7 @@ class DirectSteps:
         return self._grant is not None and not session.has_answers
 
     def accept_grant(self, grant: ev.Grant) -> bool:
-        """Take over a worker's assignments if they need no messages; see `Session.on_grant`."""
+        """Take over a worker's assignments if they need no messages; see `Session.intercept_grant`."""
         if self._shares_memory is None and (store := self._controller.store) is not None:
             session = self._controller.sessions[grant.worker]
             self._shares_memory = store.theta.nbytes >= LARGE_VECTOR_BYTES and session.accept_memory()

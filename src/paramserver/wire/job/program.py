@@ -150,9 +150,9 @@ def ends_by_rule(job: Job) -> bool:
     return bool(has_rule or job.train.updates is not None or job.optimizer.uses_line_search)
 
 
-def why_invalid_push(job: Job, samples: int, has_loss: bool) -> str:
-    """Return why a program cannot push with this number of samples, or without a loss; empty if it can."""
-    if not samples:
+def why_invalid_push(job: Job, is_empty: bool, has_loss: bool) -> str:
+    """Return why a program cannot push without examples, or without a loss; empty if it can."""
+    if is_empty:
         if job.train.is_robust:
             return f"a step without a gradient cannot be combined with aggregate = {job.train.aggregate!r}"
     elif not has_loss and (job.stop.target_loss is not None or job.optimizer.uses_line_search):

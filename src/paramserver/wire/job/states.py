@@ -36,7 +36,7 @@ Topic = Literal["diverged", "stalled", "no_gain", "never_pushed", "trained_alone
 class Phase(StrEnum):
     """The phases of a job on a server, in order. A job ends in one of the last three. Each value is a `JobState`."""
 
-    #: The workers report statistics of their shards. A program skips this phase.
+    #: The workers report statistics of their shards. A program leaves this phase at once.
     STATISTICS = "statistics"
     #: One worker sends the first θ.
     INITIALISE = "initialise"

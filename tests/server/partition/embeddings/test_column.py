@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -47,3 +49,12 @@ def test_unwritten_capacity_takes_no_memory() -> None:
     column.reserve(1 << 20)
     assert column.values.nbytes >= 128 << 20
     assert resident_bytes() - before < 16 << 20
+
+
+def test_a_column_that_cannot_grow_keeps_its_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    column = GrowingColumn(np.dtype(np.int64))
+    column.values[:3] = 1, 2, 3
+    monkeypatch.setattr(f"{GrowingColumn.__module__}.grow_mapping", Mock(side_effect=MemoryError))
+    with pytest.raises(MemoryError):
+        column.reserve(10**6)
+    assert column.values[:3].tolist() == [1, 2, 3]

@@ -1,4 +1,4 @@
-"""The compiled loops of tables give the bits of numpy, and a server never waits for them."""
+"""The compiled loops of tables are bit-identical to numpy, and a server never waits for them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -75,7 +76,9 @@ def test_the_compiled_loops_give_the_bits_of_numpy(
 def loader(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     monkeypatch.setattr(kernels, "AVAILABLE", True)
     monkeypatch.setattr(row_kernels, "available_bytes", lambda: row_kernels.MIN_FREE_BYTES)
-    yield row_kernels._Loader()
+    loader = row_kernels._Loader()
+    loader.allow()
+    yield loader
     finish_loading()
 
 
@@ -104,6 +107,11 @@ def test_numba_is_not_loaded_for_few_keys_or_with_little_memory(
     loader.if_loaded(row_kernels.MIN_KEYS - (lack == "keys"))
     finish_loading()
     assert loader.if_loaded(0) is None
+
+
+def test_a_server_that_cannot_start_a_thread_keeps_using_numpy(loader: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("can't start new thread")))
+    assert loader.if_loaded(row_kernels.MIN_KEYS) is None
 
 
 def test_a_broken_numba_is_reported_once_and_training_continues(
