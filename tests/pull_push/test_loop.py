@@ -54,6 +54,17 @@ def test_the_caller_owns_what_it_has_pulled_and_pushed(address: str, mode: str) 
     assert server.reason == "all 50 steps are complete"
 
 
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_a_pull_without_a_copy_is_current_and_read_only(address: str, mode: str) -> None:
+    with connect(address, f"views-{mode}", steps=5, mode=mode) as server:
+        for step in server.steps():
+            view = server.pull(copy=False)["w"]
+            assert (view.tolist(), view.flags.writeable) == ([step, step], False)
+            server.push({"w": -np.ones(2)})
+        result = server.pull(copy=False)["w"]
+        assert (result.tolist(), result.flags.writeable) == ([5, 5], False)
+
+
 def test_a_wrong_push_raises_and_changes_nothing(address: str) -> None:
     wrong = [
         ({"gradient": {"W": np.ones(2)}}, "no tensor or table 'W', did you mean 'w'"),

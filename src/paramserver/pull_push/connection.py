@@ -41,7 +41,7 @@ from paramserver.wire.job.program import (
     why_invalid_push,
 )
 from paramserver.wire.job.schema import Job
-from paramserver.wire.tensors.layout import Array, magnitude
+from paramserver.wire.tensors.layout import Array, magnitude, read_only
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
 from paramserver.worker.program_session import Push, Step
 
@@ -199,7 +199,7 @@ class Connection:
             if progress.init_sha256 not in ("", self._init_sha256):
                 self._log.warn(explain_ignored_init(self._job, how_to_rename()))
 
-    def pull(self, rows: Mapping[str, ArrayLike] | None = None) -> dict[str, Array]:
+    def pull(self, rows: Mapping[str, ArrayLike] | None = None, *, copy: bool = True) -> dict[str, Array]:
         """Return a copy of θ: in mode sync that of the step, and otherwise the current one.
 
         After `push`, this waits for the θ of the next step. After the loop, it returns the result.
@@ -209,6 +209,8 @@ class Connection:
 
         Args:
             rows: integer keys of any shape, by the name of their table. A step may pull rows any number of times.
+            copy: if False, the tensors are read-only views, which saves time if you copy them into a model anyway.
+                They are valid only until the next `pull`, `push` or step. Rows are always new arrays.
 
         Returns:
             The tensors by name, with the shapes and in the order of the `init` that created the job. With `rows`, only
@@ -222,7 +224,7 @@ class Connection:
         """
         if rows is None:
             theta = self._pull_dense()
-            return {name: theta[name].copy() for name in self._tensor_order}
+            return {name: theta[name].copy() if copy else read_only(theta[name]) for name in self._tensor_order}
         wanted = parse_row_keys(rows)
         check_names("table", wanted, self._tables)
         self._pulled_keys |= wanted

@@ -79,7 +79,8 @@ class Dense:
         self._protected = {name: slot for name, slot in slots.items() if slot.is_saved and name not in averaged}
         self._model = model
         self._first_parameters = [*model.parameters()]
-        self._theta: Mapping[str, Array] = {}
+        #: The averaged tensors as `load` received them.
+        self._loaded: dict[str, Array] = {}
         #: Each gradient and its version, as the last backward pass has left them.
         self._computed: dict[str, tuple[Tensor, int]] = {}
         #: Whether a gradient was cleared between two backward passes.
@@ -114,14 +115,14 @@ class Dense:
         return tensor.detach().to_dense().to("cpu", self.dtype).numpy()  # type: ignore[no-any-return]
 
     def load(self, theta: Mapping[str, Array]) -> None:
-        """Copy θ into the model, and drop its gradients."""
-        self._theta = theta
+        """Copy θ into the model, and drop its gradients. No reference to θ is kept."""
+        self._loaded = {name: theta[name].copy() for name in self.averaged}
         with torch.no_grad():
             for name in self._trained:
-                self._protected[name].tensor.copy_(torch.from_numpy(theta[name]))
+                _copy_into(self._protected[name].tensor, theta[name])
                 self._protected[name].mark_unchanged()
             for name, slot in self.averaged.items():
-                values = torch.from_numpy(theta[name])
+                values = torch.from_numpy(self._loaded[name])
                 slot.tensor.copy_(values if slot.tensor.is_floating_point() else values.round())
                 slot.mark_unchanged()
         # An `autocast` block around the whole loop would keep using its copies of the old weights.
@@ -171,13 +172,13 @@ class Dense:
         """Return each parameter's gradient, and the old value minus the new one for each averaged tensor."""
         gradient = {}
         for name, slot in self.averaged.items():
-            loaded = self._theta[name] if slot.tensor.is_floating_point() else np.rint(self._theta[name])
+            loaded = self._loaded[name] if slot.tensor.is_floating_point() else np.rint(self._loaded[name])
             gradient[name] = loaded - self._as_array(slot.tensor)
         for name, parameter in self._trained.items():
             values = parameter.grad
             if values is None:
                 self._warn_once("%s has no gradient. Unlike in PyTorch, momentum and weight decay still move it", name)
-                gradient[name] = np.zeros_like(self._theta[name])
+                gradient[name] = self._as_array(torch.zeros_like(parameter))
                 continue
             if values.is_sparse:
                 self._warn_once(
@@ -222,3 +223,13 @@ def _matching(patterns: Sequence[str], names: Sequence[str]) -> set[str]:
             )
         matches |= own
     return matches
+
+
+def _copy_into(tensor: Tensor, values: Array) -> None:
+    """Copy a read-only array into a tensor. PyTorch cannot wrap such an array, so numpy copies it if it can."""
+    is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
+    if is_plain and tensor.is_cpu and tensor.dtype in (torch.float32, torch.float64):
+        tensor.detach().numpy()[...] = values
+        torch.autograd.graph.increment_version(tensor)
+    else:
+        tensor.copy_(torch.from_numpy(values.copy()))

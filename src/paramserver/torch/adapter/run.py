@@ -117,7 +117,7 @@ class Run:
         if self._version is None and self._next is not None:
             # θ has moved while this rank was validating.
             self._dense.check_unchanged()
-            self._dense.load(self.server.pull())
+            self._dense.load(self.server.pull(copy=False))
         end = (epoch + 1) * batches.steps_per_epoch
         while self._next is not None and end - batches.steps_per_epoch <= self._next < end:
             for part, batch in batches.starting_at(self._next):
@@ -258,7 +258,7 @@ class Run:
     def _advance(self) -> None:
         self._tables.end_step()
         self._next = next(self._numbers, None)
-        self._dense.load(self.server.pull())
+        self._dense.load(self.server.pull(copy=False))
         self._version = self.server.version
         if self._next is None:
             self._tables.write_back()

@@ -167,6 +167,13 @@ def read_values(payload: memoryview, dtype: np.dtype[Any], offset: int, size: in
     return np.frombuffer(payload, dtype=dtype)
 
 
+def read_only(values: Array) -> Array:
+    """Return a view of an array that cannot be written."""
+    view = values.view()
+    view.flags.writeable = False
+    return view
+
+
 def is_finite(values: Array, squares: Callable[[Array], float] | None = None) -> bool:
     """Return whether no value is NaN or infinite; `squares` optionally replaces the function that sums their squares.
 
