@@ -61,7 +61,7 @@ def test_the_readme_is_short_and_its_ratios_are_the_measured_ones() -> None:
     performance = (ROOT / "docs/performance.md").read_text(encoding="utf-8")
     release = performance.partition("\n## Version ")[2].partition("\n## ")[0]
     measured = re.findall(r"\| ([\d.]+) \(", release)
-    assert len(measured) == 8
+    assert len(measured) == 10
     assert re.findall(r"\| ([\d.]+) \|$", README, re.MULTILINE) == measured
 
 
