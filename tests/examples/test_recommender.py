@@ -27,7 +27,11 @@ def last_score(folder: Path, *arguments: str) -> float:
     command = [sys.executable, *arguments]
     done = subprocess.run(command, cwd=folder, env=subprocess_env(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert "[rank" not in done.stderr
+    said = [line for line in done.stderr.splitlines() if "[rank" in line]
+    if "async" in arguments:
+        # On a busy machine, one rank really does finish ten steps before the other, and the job rightly says so.
+        said = [line for line in said if not re.search(r"rank (0|1) trains alone: rank (?!\1)", line)]
+    assert not said
     return float(done.stdout.split()[-1])
 
 

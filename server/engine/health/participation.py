@@ -136,10 +136,12 @@ def _explain_absence(engine: EngineView, rank: int) -> str:
             return f"{text}. Start rank {rank} again"
         without_steps = "" if counts_updates(engine.job) else f" and {instead}"
         return f'{text}. To prevent that, pass weighted=True{without_steps}, or use mode="sync"'
-    slowest = engine.clocks.index(min(engine.clocks))
+    # After the last update, all clocks are equal, and the slowest rank is the one that pushed it.
+    shards = engine.leases.shards
+    slowest = min(range(len(shards)), key=lambda each: (engine.clocks[each], -shards[each].last_version))
     if not _has_ranks(engine):
         return f"a slow worker trains alone, while others have no steps left. To share the work, give {instead}"
-    others = "alone" if len(engine.clocks) - engine.clocks.count(engine.total_steps) == 1 else "almost alone"
+    others = "alone" if len(engine.clocks) - engine.clocks.count(engine.total_steps) <= 1 else "almost alone"
     return (
         f"rank {slowest} trains {others}: {absence}. {drift}. "
         f'To prevent that, pass weighted=True and {instead}, or use mode="ssp" or "sync"'

@@ -151,6 +151,19 @@ def test_a_rank_that_takes_a_fifth_of_its_steps_alone_is_named_however_many_rank
     assert warnings(cluster)[-1].startswith("rank 3 trains alone")
 
 
+@pytest.mark.parametrize(("fast", "slow"), ["01", "10"])
+def test_a_rank_that_reaches_the_limit_with_the_last_update_is_named_as_training_alone(fast: str, slow: str) -> None:
+    cluster = program(2, steps=32)
+    for step in range(32):
+        if step >= participation.MIN_STEPS:
+            cluster.finish(slow)
+        cluster.finish(fast)
+    for _ in range(participation.MIN_STEPS):
+        cluster.finish(slow)
+    assert cluster.engine.ended
+    assert warnings(cluster)[-1].startswith(f"rank {slow} trains alone: rank {fast} has missed at least 10 updates")
+
+
 def test_a_job_without_a_limit_warns_of_an_absent_rank_while_it_runs() -> None:
     cluster = program(2)
     cluster.finish("1")
