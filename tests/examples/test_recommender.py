@@ -10,11 +10,13 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from paramserver.system.cores import bind_to_cores, bound_cores
 from tests.support.processes.cluster import subprocess_env
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
@@ -27,11 +29,7 @@ def last_score(folder: Path, *arguments: str) -> float:
     command = [sys.executable, *arguments]
     done = subprocess.run(command, cwd=folder, env=subprocess_env(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    said = [line for line in done.stderr.splitlines() if "[rank" in line]
-    if "async" in arguments:
-        # On a busy machine, one rank really does finish ten steps before the other, and the job rightly says so.
-        said = [line for line in said if not re.search(r"rank (0|1) trains alone: rank (?!\1)", line)]
-    assert not said
+    assert "[rank" not in done.stderr
     return float(done.stdout.split()[-1])
 
 
@@ -46,8 +44,18 @@ def invented_ratings(folder: Path) -> str:
     return str(folder)
 
 
+@pytest.fixture
+def one_core() -> Iterator[None]:
+    """Give all ranks the same speed. In async, a rank on a busier core falls behind, and the job warns of that."""
+    cores = bound_cores()
+    bind_to_cores([min(cores)])
+    yield
+    bind_to_cores(cores)
+
+
 @pytest.mark.long
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("one_core")
 @pytest.mark.parametrize("data", ["invented", "MovieLens"])
 def test_two_ranks_on_two_servers_reach_the_auc_of_the_plain_loop(tmp_path: Path, data: str) -> None:
     folder = invented_ratings(tmp_path) if data == "invented" else os.environ.get("MOVIELENS")
