@@ -1,4 +1,4 @@
-"""A program that has diverged says so to every viewer, and is not continued. A healthy one says nothing."""
+"""A program that has diverged or learnt nothing says so to every viewer. One that learns says nothing."""
 
 from __future__ import annotations
 
@@ -199,18 +199,11 @@ def test_a_divergence_between_the_last_regular_sample_and_the_end_is_noticed(add
 HEALTHY: dict[str, tuple[Model, dict[str, Any]]] = {
     "optimum": (line(SCALED, has_loss=True), {"w": 2.0}),
     "optimum with adam": (line(100 * UNSCALED, has_loss=True), {"w": 2 + 1e-15, "optimizer": "adam"}),
-    "optimum with decay": (line(SCALED, has_loss=True), {"w": 2 + 1e-15, "weight_decay": 0.1}),
-    "optimum with a lucky first batch": (lambda w, step: (w - 2.01, 0.1 if step else 0.002), {"w": 2.0}),
     "optimum that moves": (lambda w, step: (w - (500 if step > 4 else 1e-9), None), {}),
-    "optimum near 0": (lambda w, step: (w - 0.01, 0.12 if step else 0.06), {}),
-    "noisy optimum with decay": (
-        lambda w, _: (w - 2, 0.1 + (w - 2) ** 2),
-        {"w": 2.0, "weight_decay": 0.3, "learning_rate": 0.01},
-    ),
     "saddle": (lambda w, _: (w * (w * w - 4), None), {"w": 1e-12}),
     "growing counts": (lambda _, step: (-1.0 - 10 * step, None), {"learning_rate": 1}),
     "counts after a quiet start": (lambda _, step: (-1e5 if step > 4 else -(step % 2), None), {"learning_rate": 1}),
-    "outlier in the loss": (lambda w, step: (w - 500, 1e9 if step == 100 else 1.0), {}),
+    "outlier in a falling loss": (lambda w, step: (w - 500, 1e9 if step == 100 else 1 + (w - 500) ** 2), {}),
 }
 
 
@@ -219,6 +212,55 @@ def test_a_healthy_program_gets_no_warning(address: str, caplog: pytest.LogCaptu
     model, settings = HEALTHY[case]
     assert not train(address, case, model, **settings)
     assert "diverged" not in caplog.text
+
+
+WITHOUT_GAIN: dict[str, tuple[Model, dict[str, Any]]] = {
+    "optimum with decay": (line(SCALED, has_loss=True), {"w": 2 + 1e-15, "weight_decay": 0.1}),
+    "optimum with a lucky first batch": (lambda w, step: (w - 2.01, 0.1 if step else 0.002), {"w": 2.0}),
+    "optimum near 0": (lambda w, step: (w - 0.01, 0.12 if step else 0.06), {}),
+    "noisy optimum with decay": (
+        lambda w, _: (w - 2, 0.1 + (w - 2) ** 2),
+        {"w": 2.0, "weight_decay": 0.3, "learning_rate": 0.01},
+    ),
+    "outlier in the loss": (lambda w, step: (w - 500, 1e9 if step == 100 else 1.0), {}),
+}
+
+
+@pytest.mark.parametrize("case", WITHOUT_GAIN)
+def test_a_healthy_program_without_a_gain_is_told_only_that(
+    address: str, caplog: pytest.LogCaptureFixture, case: str
+) -> None:
+    model, settings = WITHOUT_GAIN[case]
+    (warning,) = train(address, case, model, **settings)
+    assert warning.startswith("the loss has not fallen: it began at")
+    assert "That is expected if θ was already trained" in warning
+    assert "diverged" not in caplog.text
+
+
+def test_every_viewer_learns_that_the_loss_has_not_fallen(address: str, caplog: pytest.LogCaptureFixture) -> None:
+    (warning,) = train(address, "tiny", line(SCALED, has_loss=True), learning_rate=1e-5)
+    curvature = np.mean(SCALED**2)
+    last = np.mean(4 * curvature * (1 - 1e-5 * curvature) ** (2 * np.arange(200, 300)))
+    assert f"it began at {4 * curvature:.4g} and ended at {last:.4g}." in warning
+    assert "try raising learning_rate=1e-05: θ has hardly moved" in warning
+    assert caplog.text.count(warning) == 1
+    with ps.Client(address) as client:
+        assert client.jobs()[-1].reason == "all 300 steps are complete, but the loss has not fallen"
+        assert [each.topic for each in client.status("tiny").message.warnings] == [pb.TOPIC_NO_GAIN]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("count", [1, 2])
+def test_an_extended_job_is_compared_with_its_first_loss_even_after_a_kill(cluster: Cluster, count: int) -> None:
+    def late_start(w: Any, step: int) -> tuple[Any, Any]:
+        return (w - 2) * (step >= 50), 1 + (w - 2) ** 2
+
+    servers = Servers(cluster, count, keep=True)
+    (warning,) = train(servers.addresses, "extended", late_start, steps=50)
+    assert "it began at 5 and ended at 5" in warning
+    for steps in (400, 700):
+        servers.kill(0)
+        assert not train(servers.addresses, "extended", late_start, steps=steps)
 
 
 def test_a_search_with_the_wrong_sign_warns(address: str) -> None:

@@ -17,7 +17,7 @@ from paramserver.server.engine.health.result_warnings import DIVERGED
 from paramserver.server.engine.leases import ShardState
 from paramserver.server.engine.stopping import divergence_advice
 from paramserver.server.engine.view import EngineView
-from paramserver.snapshots.engine_state import EngineState, Growth, Magnitudes
+from paramserver.snapshots.engine_state import EngineState, Growth, Magnitudes, largest
 from paramserver.wire.job.schema import Job
 
 #: A program has *exploded* if its loss or its gradients have grown by this factor, or if it has overflowed.
@@ -76,7 +76,7 @@ class Divergence:
         growth.largest_theta = max(growth.largest_theta, sample.theta)
         if not growth.first.gradient or sample.version <= growth.first_version:
             growth.first_version = sample.version
-            growth.first = _largest([growth.first, growth.latest[sample.partition]])
+            growth.first = largest([growth.first, growth.latest[sample.partition]])
             growth.peak = growth.first.gradient
         elif sample.gradient > RISE_FACTOR * growth.peak:
             growth.peak = sample.gradient
@@ -151,13 +151,13 @@ class Divergence:
             return f"the loss has risen from {self.first_loss.value:.6g} to {loss:.6g} in {steps}"
         if self._have_gradients_exploded or self._have_gradients_grown(engine.step):
             first = self.growth.first.gradient
-            return f"the gradients have grown from {first:.3g} to {self._latest.gradient:.3g} in {steps}"
+            return f"the gradients have grown from {first:.3g} to {self.growth.last.gradient:.3g} in {steps}"
         return f"its numbers have overflowed after {steps}" if self.growth.overflow_version else ""
 
     @property
     def _has_loss_stayed_high(self) -> bool:
         # Weight decay can also raise the loss of a good first θ, but it makes θ smaller.
-        has_grown = self._latest.theta > (1 + MIN_THETA_CHANGE) * self.growth.first.theta
+        has_grown = self.growth.last.theta > (1 + MIN_THETA_CHANGE) * self.growth.first.theta
         return self.growth.high_losses >= LASTING_STEPS and has_grown and self.first_loss.value >= MIN_START
 
     def _is_loss_high(self, loss: float) -> bool:
@@ -168,7 +168,7 @@ class Divergence:
         if not self._is_program or self._has_theta_grown(RISE_FACTOR):
             return True
         first_theta = self.growth.first.theta
-        has_moved = abs(self._latest.theta - first_theta) >= MIN_THETA_CHANGE * first_theta
+        has_moved = abs(self.growth.last.theta - first_theta) >= MIN_THETA_CHANGE * first_theta
         return self.first_loss.value >= MIN_START and (has_moved or loss >= WARNING_FACTOR * self.first_loss.value)
 
     def _has_loss_exploded(self, loss: float) -> bool:
@@ -177,31 +177,24 @@ class Divergence:
     @property
     def _have_gradients_exploded(self) -> bool:
         limit = EXPLOSION_FACTOR * max(self.growth.first.gradient, MIN_START)
-        return self._latest.gradient >= limit and self._has_theta_grown(THETA_FACTOR)
+        return self.growth.last.gradient >= limit and self._has_theta_grown(THETA_FACTOR)
 
     @property
     def _is_theta_stuck(self) -> bool:
-        return self._has_theta_grown(THETA_FACTOR) and RECOVERY_FACTOR * self._latest.theta >= self.growth.largest_theta
+        return (
+            self._has_theta_grown(THETA_FACTOR)
+            and RECOVERY_FACTOR * self.growth.last.theta >= self.growth.largest_theta
+        )
 
     def _have_gradients_grown(self, steps: int) -> bool:
         is_large = self._gradient_factor >= WARNING_FACTOR + WARNING_FACTOR_PER_STEP * steps
         return is_large and self.growth.rises >= MIN_RISES and self._has_theta_grown(THETA_FACTOR)
 
     def _has_theta_grown(self, factor: float) -> bool:
-        return self._latest.theta >= factor * max(1.0, self.growth.first.theta)
+        return self.growth.last.theta >= factor * max(1.0, self.growth.first.theta)
 
     @property
     def _gradient_factor(self) -> float:
         """How many times as large as the first gradients the latest are; 0 if that is unknown."""
         first = self.growth.first.gradient
-        return self._latest.gradient / first if first else 0.0
-
-    @property
-    def _latest(self) -> Magnitudes:
-        return _largest([*self.growth.latest.values()])
-
-
-def _largest(parts: Sequence[Magnitudes]) -> Magnitudes:
-    """Return the magnitudes of a whole, given those of its parts."""
-    gradient = max((each.gradient for each in parts), default=0.0)
-    return Magnitudes(gradient=gradient, theta=max((each.theta for each in parts), default=0.0))
+        return self.growth.last.gradient / first if first else 0.0

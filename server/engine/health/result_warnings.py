@@ -9,14 +9,17 @@ from collections.abc import Mapping
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.context import EventContext
+from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Topic
 
 #: Begins every message about a divergence.
 DIVERGED = "the run diverged"
 #: Begins the warning about a job that has lost saved updates to a damaged snapshot.
 FELL_BACK = "the job fell back to an older snapshot"
-#: Begins the warning about a model that has learnt nothing.
+#: Begins the warning about a built-in model that has learnt nothing.
 NO_BETTER_THAN_CONSTANT = "the model is no better than a constant"
+#: Begins the same warning about a program.
+LOSS_NOT_FALLEN = "the loss has not fallen"
 
 #: The phrase that each topic adds to a job's reason. "stalled" needs none, because the reason already says so.
 _SUMMARIES: Mapping[Topic, str] = {
@@ -26,6 +29,7 @@ _SUMMARIES: Mapping[Topic, str] = {
     "never_pushed": "some ranks took no part",
     "trained_alone": "some ranks trained alone",
 }
+_PROGRAM_SUMMARIES: Mapping[Topic, str] = {**_SUMMARIES, "no_gain": LOSS_NOT_FALLEN}
 
 
 class ResultWarnings:
@@ -66,9 +70,10 @@ def list_warnings(texts: Mapping[Topic, str], state: str, reason: str) -> dict[T
     return {topic: text for topic, text in texts.items() if not (topic == "no_gain" and "diverged" in texts)}
 
 
-def qualified_reason(reason: str, texts: Mapping[Topic, str]) -> str:
+def qualified_reason(job: Job, reason: str, texts: Mapping[Topic, str]) -> str:
     """Return why a job has ended, with a few words on its gravest warning, so that it does not read as a success."""
-    for topic, summary in _SUMMARIES.items():
+    summaries = _SUMMARIES if job.program is None else _PROGRAM_SUMMARIES
+    for topic, summary in summaries.items():
         if topic in texts:
             return f"{reason.removesuffix(f', but {summary}')}, but {summary}"
     return reason

@@ -15,9 +15,16 @@ from paramserver.wire.job.program import program_job
 from tests.support.server.engine import Cluster
 
 
+class Ranks(Cluster):
+    """The ranks of a program, which report a loss only if a test gives one."""
+
+    def finish(self, worker: str, loss: float = math.nan, samples: int = 1) -> list[ev.Effect]:
+        return super().finish(worker, loss, samples)
+
+
 def program(workers: int, **settings: object) -> Cluster:
     """Return a program in training, with a worker for each rank that is named by its number."""
-    cluster = Cluster()
+    cluster = Ranks()
     cluster.engine = Engine(program_job({"w": (1,)}, {}, workers, True, {"mode": "async", **settings}), BUILT_IN)
     for rank in range(workers):
         cluster.join(str(rank), allowed_shards=frozenset([rank]))

@@ -11,7 +11,7 @@ import pytest
 
 import paramserver as ps
 from paramserver.models.files.saved_files import write_theta
-from paramserver.training.directory.program_versions import ProgramVersion
+from paramserver.training.directory.program_versions import KEPT_VERSIONS, ProgramVersion, delete_old_versions
 
 
 def with_result(run: Path, updates: int, status: str = "done", warnings: object = ()) -> ProgramVersion:
@@ -61,3 +61,13 @@ def test_a_damaged_warning_has_no_topic(tmp_path: Path, warnings: object) -> Non
     (warning,) = with_result(tmp_path, 1, warnings=warnings).warnings
     assert warning.topic is None
     assert isinstance(warning.text, str)
+
+
+@pytest.mark.parametrize(("topic", "kept"), [("no_gain", 2), ("diverged", 1)])
+def test_a_loss_that_has_not_fallen_does_not_change_which_result_is_kept(tmp_path: Path, topic: str, kept: int) -> None:
+    versions = [with_result(tmp_path, 1), with_result(tmp_path, 2, warnings=[{"topic": topic, "text": ""}])]
+    versions += [with_result(tmp_path, 3 + number, "failed") for number in range(KEPT_VERSIONS)]
+    for second, version in enumerate(versions, 1):
+        version.note_running(second)
+    delete_old_versions(versions[-1], "")
+    assert [int(version.id) for version in versions[:2] if version.folder.exists()] == [kept]

@@ -176,12 +176,13 @@ def delete_old_versions(current: ProgramVersion, code: str) -> None:
     """Delete the versions that have never trained, and all but the last `KEPT_VERSIONS` of the others.
 
     The current version always stays, and so do those with the latest result and with the latest complete one that has
-    no warning. So does any whose id appears in the current `code`, which may start from its result.
+    no warning but "no_gain". So does any whose id appears in the current `code`, which may start from its result.
     """
     versions = versions_in(current.run)
     trained = [version for version in versions if version.has_trained]
     done = [version for version in trained if version.status == "done"]
-    sound = [version for version in done if not version.warnings]
+    # A loss that has not fallen is expected of a version that starts from a trained θ.
+    sound = [version for version in done if all(warning.topic == "no_gain" for warning in version.warnings)]
     latest = ProgramVersion(current.run, read_text(current.run / _LATEST_FILE))
     kept = {current, latest, *(sound or done)[:1], *trained[:KEPT_VERSIONS]}
     for version in versions:
