@@ -1,15 +1,17 @@
-"""The recommender example scores as its plain loop does, and the tutorial for PyTorch loops runs.
+"""The recommender example scores as its plain loop does, and the tutorials for PyTorch loops run.
 
 MovieLens 100k may not be redistributed. To test with it, set MOVIELENS to the folder that has its `u.data`.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import subprocess
 import sys
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -75,3 +77,22 @@ def test_the_tutorial_trains_and_saves_its_model(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(code, encoding="utf-8")
     assert last_score(tmp_path, *LAUNCH, "train.py") > 0.95
     assert (tmp_path / "model.pt").exists()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("tables", ["ordinary", pytest.param("meta", marks=pytest.mark.long)])
+def test_the_recommender_tutorial_leads_to_predictions(tmp_path: Path, tables: str) -> None:
+    page = (ROOT / "docs/recommender.md").read_text(encoding="utf-8")
+    shop, plain, train, predict, meta, _ = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    if tables == "meta":
+        shop = re.sub(r" +nn.init.normal_\(self.users.*\n", "", shop)
+        shop = re.sub(r"( +)self.users = .*\n", lambda found: textwrap.indent(meta, found[1]), shop)
+        assert "meta" in shop
+    for name, code in {"shop": shop, "plain": plain, "train": train, "predict": predict}.items():
+        (tmp_path / f"{name}.py").write_text(code, encoding="utf-8")
+    if tables == "ordinary":
+        assert last_score(tmp_path, "plain.py") == 1
+    [command] = re.findall(r"^    paramserver (launch .*)", page, re.MULTILINE)
+    assert last_score(tmp_path, "-m", "paramserver.cli", *command.split()) == 1
+    printed = subprocess.check_output([sys.executable, "predict.py"], cwd=tmp_path, env=subprocess_env(), text=True)
+    assert [item % 2 for item in json.loads(printed)] == [1] * 5

@@ -13,6 +13,8 @@ import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.wire.job.optimizer_section import OPTIMIZERS
+from paramserver.wire.job.program import program_job
 from tests.support.processes.cluster import DEADLINE_S
 from tests.support.workloads.counting import in_thread
 
@@ -66,18 +68,40 @@ def test_an_example_prints_what_the_docs_say(address: str, example: str) -> None
 
 @pytest.mark.long
 @pytest.mark.skipif(not shutil.which("grpcurl"), reason="needs grpcurl")
-def test_grpcurl_takes_a_step(address: str, tmp_path: Path) -> None:
+def test_grpcurl_takes_a_step_reads_the_loss_and_stops_a_job(address: str, tmp_path: Path) -> None:
     (tmp_path / "protos").symlink_to(ROOT / "protos")
-    [script] = re.findall(r"```bash\n(.*?)```", PAGES, re.DOTALL)
+    script = "".join(re.findall(r"```bash\n(.*?)```", PAGES, re.DOTALL))
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     command = ["bash", "-e", "-c", script.replace(DEFAULT, address)]
     output = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True, timeout=DEADLINE_S)
     assert re.search(r'"counted":true.*"values":\[0.5,-1\].*"ended":true', "".join(output.split()))
+    assert re.search(r'"loss":0.25.*"values":\[0.9\].*"ended":true', "".join(output.split()))
+
+
+def test_the_table_of_optimizers_agrees_with_the_code() -> None:
+    rows = re.findall(r'^\| `"(\w+)"`.*? \| ([\d.]+|none) \| (.*) \|$', PAGES, re.MULTILINE)
+    assert [name for name, _, _ in rows] == [*OPTIMIZERS]
+    for name, rate, keywords in rows:
+        if rate != "none":
+            job = program_job({"w": (1,)}, {}, 1, True, {"optimizer": name})
+            assert job.optimizer.learning_rate == float(rate)
+            assert re.findall(r"`(\w+)`", keywords) == [*OPTIMIZERS[name].options]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_the_counts_are_those_of_the_text(tmp_path: Path, mode: str) -> None:
+    code = EXAMPLES["counts"].replace("learning_rate=1,", f"learning_rate=1, mode={mode!r},")
+    (tmp_path / "counts.py").write_text(code, encoding="utf-8")
+    command = [sys.executable, "-m", "paramserver.cli", "launch", "--processes", "2", "counts.py"]
+    output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=100)
+    assert "[2. 1.]" in output
+    assert "each rank prints `[2. 1.]`" in PAGES
 
 
 @pytest.mark.ci
 def test_the_client_of_the_readme_prints_what_it_says(tmp_path: Path) -> None:
-    code = re.findall(r"```python\n(.*?)```", README, re.DOTALL)[1]
+    code = re.findall(r"```python\n(.*?)```", README.partition("## Job files and the client")[2], re.DOTALL)[0]
     assert code == (ROOT / "examples/use_client.py").read_text(encoding="utf-8")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     output = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, text=True, timeout=DEADLINE_S)

@@ -224,7 +224,7 @@ def check_own_weights(model: nn.Module) -> None:
         if isinstance(vars(layer).get("weight"), StandIn):
             raise ModelError(
                 f"{path or type(layer).__name__} has no weight of its own, because it comes from an earlier run: "
-                "create the model again. To start from that run's rows, see docs/pytorch.md#large-tables"
+                "create the model again. To start from that run's rows, see docs/recommender.md#train-further"
             )
 
 
