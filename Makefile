@@ -156,7 +156,7 @@ gpu: $(call with,test pytorch) ## train PyTorch loops and modules on NVIDIA GPUs
 	    || { echo "make gpu needs an NVIDIA GPU, and PyTorch sees none here. No test has run." >&2; exit 1; }
 	$(BIN)/python -m pytest -ra -m gpu tests/torch
 
-bench: $(call with,peers) ## time the rounds and update the docs; NAME=plain_loop, network, memory, clicks, many_ranks or durability measures that instead
+bench: $(call with,peers) ## time the rounds and update the docs; NAME=plain_loop, network, memory, clicks, many_ranks, durability, ddp or slow_worker measures that instead
 	$(BIN)/python -m benchmarks$(NAME:%=.%) --write
 
 kvstore: $(call with) .venv-mxnet/.ready ## compare pull and push with MXNet's KVStore; needs Linux on x86-64; see OPTIONS=--help
