@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from paramserver.client.gitignore import IgnoreRule, ignored_by_git, is_excluded, read_rules
 from paramserver.client.progress.words import size
-from paramserver.models.files.archive import is_sendable_path, pack
+from paramserver.models.files.archive import is_outside_project, is_sendable_path, names_for_workers, pack
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES, list_names
@@ -63,7 +63,7 @@ def with_project(job: Job) -> Job:
         RequestError: if the code contains the user's key, or a file cannot be read.
     """
     folder = job.folder.resolve()
-    names = job.task.use, *custom_methods(job).values(), *_data_file_names(job)
+    names = job.task.use, *custom_methods(job).values(), *names_for_workers(job), job.data.file_of("test")
     with _sending_errors():
         code = _find_code_files([name.rpartition(":")[0] for name in names], folder)
         # Send nothing if only the workers have the model's code, because they must then run it in their own folders.
@@ -147,11 +147,6 @@ def _find_code_files(origins: Sequence[str], folder: Path) -> set[str]:
     return code
 
 
-def _data_file_names(job: Job) -> list[str]:
-    names = [job.data.file_of(key) for key in ("source", "label", "validation", "test")]
-    return [name for name in (*names, job.task.start) if name and isinstance(name, str)]
-
-
 def _relative_name(folder: Path, path: Path) -> str:
     path = Path(os.path.abspath(path))
     return path.relative_to(folder).as_posix() if path.is_relative_to(folder) else ""
@@ -177,8 +172,10 @@ def _files_at(path: Path) -> Iterator[Path]:
 
 def _choose_files(job: Job, folder: Path, code: set[str]) -> _Selection:
     """Return the first selection that fits the limits: the whole folder, the files that the job names, or its code."""
-    matches = {name: _matching_names(folder, name) for name in _data_file_names(job)}
-    named = [each for names in matches.values() for each in names]
+    # No worker would use a sent copy of the test data, which the client scores, or of a file with an absolute path.
+    used = [name for name in names_for_workers(job) if not is_outside_project(name)]
+    matches = {name: _matching_names(folder, name) for name in (*used, job.data.file_of("test")) if name}
+    named = [each for name in used for each in matches[name]]
     if job.data.sites or job.privacy is not None:
         return _Selection(code, dict.fromkeys(named, "a job with sites or privacy never sends data"))
     large: set[str] = set()

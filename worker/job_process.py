@@ -8,10 +8,13 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import sys
 from dataclasses import replace
 from pathlib import Path
 
+from paramserver.models.files.archive import is_outside_project, names_for_workers
+from paramserver.models.loading.missing_files import is_about_missing_file
 from paramserver.models.loading.start_guard import only_the_main_thread_starts
 from paramserver.system.linux.malloc import keep_freed_memory
 from paramserver.system.signals import exit_now
@@ -43,7 +46,7 @@ class _OneJob(WorkerSession):
         identity = WorkerIdentity(options.name, tuple(options.shards), options.site)
         super().__init__(identity, options.access, on_end=self._note_end, transport=options.transport, runner=runner)
         self._options = options
-        self._has_begun = False
+        self._job: Job | None = None
         #: The folder of the files that were sent with the job; None without such files.
         self._project: Path | None = None
         # Duplicate stdout now, because the user's code may redirect it.
@@ -57,10 +60,10 @@ class _OneJob(WorkerSession):
             self._supervisor_pipe.write(note_line(note))
 
     async def _begin_job(self, job_id: str, job: Job) -> GradientComputation:
-        if self._has_begun:
+        if self._job is not None:
             self._end(RESTART_EXIT_STATUS)
             raise asyncio.CancelledError
-        self._has_begun = True
+        self._job = job
         self._notify_supervisor(job=job_id)
         if self._options.accepts_code and job.project:
             access = self._access
@@ -80,7 +83,7 @@ class _OneJob(WorkerSession):
             self._notify_supervisor(exit_status=self.status)
 
     async def _fail(self, error: Exception) -> None:
-        if self._project is not None and (hint := missing_file_hint(self._project, str(error))):
+        if self._job is not None and (hint := _missing_file_advice(error, self._job, self._options, self._project)):
             error.args = (f"{error}{hint}",)
         await super()._fail(error)
 
@@ -93,7 +96,7 @@ class _OneJob(WorkerSession):
         # Restart only once the job has really ended. After a local failure or a refusal, the new process would just get
         # the same job again.
         has_successor = self._options.is_supervised and not self._options.once
-        if has_successor and self._has_begun and ended.status != pb.JOB_STATE_REFUSED:
+        if has_successor and self._job is not None and ended.status != pb.JOB_STATE_REFUSED:
             self._end(RESTART_EXIT_STATUS)
 
     def _end(self, status: int) -> None:
@@ -102,6 +105,47 @@ class _OneJob(WorkerSession):
             self.leave = pb.Leave(reason="it restarts after every job, and will join again", comes_back=True)
         if (work_task := asyncio.current_task()) is not None:
             work_task.cancel()
+
+
+def _missing_file_advice(error: Exception, job: Job, options: WorkerOptions, project: Path | None) -> str:
+    """Return a line to append to an error about a missing file: which machine needs it, and how to get it there.
+
+    `project` is the folder of the files that were sent, if this worker uses them. Other errors get an empty string.
+    """
+    text = str(error)
+    if project is not None and (hint := missing_file_hint(project, text)):
+        return hint
+    # The workers of a local run are unrestricted. They lack a file that the client has only if they are on other hosts.
+    if options.is_unrestricted and project is None and not any(name in text for name in job.versions):
+        return ""
+    if "://" in text:
+        return ""
+    is_missing = is_about_missing_file(error)
+    is_outside = any(is_outside_project(name) and name.lstrip("~") in text for name in names_for_workers(job))
+    ignores_project = job.project and not options.accepts_code and not options.site
+    copy = f"Check the name, or copy the file to the same place below the worker's --base, {options.base}"
+    if is_outside and (is_missing or "may not read" in text):
+        advice = (
+            "It looks for this path on its own disk, not among the files that are sent with a job. Copy the file "
+            "there, or put it in the job's folder and name it by a relative path"
+        )
+    elif not is_missing and not (ignores_project and "that was submitted" in text):
+        return ""
+    elif options.site:
+        advice = f"A site uses only its own files, so put it below the worker's --site, {options.base}"
+    elif ignores_project:
+        advice = (
+            "It ignores the files that are sent with a job, unless it is started with --accept-code. "
+            f"{copy}. Large data and earlier runs always need such a copy"
+        )
+    else:
+        advice = (
+            "It was not sent with the job, because the client lacks it, or it is too large or excluded; see "
+            f"docs/machines.md#what-is-sent. {copy}"
+        )
+    if "ModuleNotFoundError" in text or "no module " in text:
+        advice += ". If it is a package, install it there"
+    return f"\nThe worker on {socket.gethostname()} needs this file. {advice}"
 
 
 def main(options: WorkerOptions) -> int:

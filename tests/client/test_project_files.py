@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 import tempfile
 from collections.abc import Iterator
+from contextlib import chdir
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
 
+import paramserver as ps
 from paramserver.client.project import with_project
+from paramserver.models.files.archive import unpack
 from paramserver.training.client import RunClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
@@ -101,6 +106,47 @@ def test_a_worker_runs_the_submitted_files_only_with_accept_code(cluster: Cluste
         assert "test.csv was not sent with the job, because .gitignore lists it" in outcome("lacks", "--accept-code")
         write(base, {"test.csv": ROWS})
         assert outcome("has", "--accept-code").startswith("done")
+
+
+@pytest.mark.long
+def test_a_missing_file_names_the_machine_that_needs_it(cluster: Cluster, tmp_path: Path) -> None:
+    model = "from paramserver.tabular.models.linear import LinearRegression\nclass Net(LinearRegression): pass"
+    here, base = tmp_path / "here", cluster.folder / "base"
+    write(here, {"both.csv": ROWS, "sent.csv": ROWS, "sent.py": model, "parts/part-1.csv": ROWS, "old.csv": ROWS})
+    write(base, {"both.csv": ROWS, "theirs.csv": ROWS, "theirs.py": model, "old.csv": ROWS + "1,1\n"})
+    control = cluster.server("127.0.0.1:0", "--base", "base")
+    cluster.start("worker", "--server", control.address, "--base", "base")
+    host = re.escape(socket.gethostname())
+
+    def train(use: str = "linear_regression", data: str = "both.csv", **keys: Any) -> Any:
+        with chdir(here):
+            return ps.train(use, data, server=control.address, run=False, **keys)
+
+    ignored = rf"worker on {host} needs this file\. It ignores .*--accept-code.*--base, {re.escape(str(base))}"
+    for keys, advice in [
+        ({"data": "sent.csv"}, ignored),
+        ({"data": "parts/*.csv"}, ignored),
+        ({"data": "old.csv"}, ignored),
+        ({"validation": "sent.csv"}, ignored),
+        ({"use": "sent.py:Net"}, ignored),
+        ({"data": "nowhere.csv"}, f"worker on {host} needs this file. It was not sent"),
+        ({"data": str(here / "sent.csv")}, "on its own disk.*relative path"),
+        ({"test": "theirs.csv"}, rf"scored on this machine \({host}\).*`validation`"),
+        ({"use": "theirs.py:Net"}, rf"also needed on this machine \({host}\)"),
+        ({"optimizer": "sent.py:Net"}, f"server on {host} needs this code.*--base"),
+    ]:
+        with pytest.raises(RequestError, match=advice):
+            train(**keys)
+    assert train(test="parts/*.csv").metrics["test_r2"] > 0.99
+    with chdir(here), pytest.raises(RequestError, match=r"nowhere\.csv: no such data file$"):
+        ps.train("linear_regression", "nowhere.csv", workers=1, run=False)
+
+
+def test_files_that_no_worker_would_use_are_not_sent(tmp_path: Path) -> None:
+    write(tmp_path, {"rows.csv": ROWS, "test.csv": ROWS, "other.csv": ROWS})
+    data = {"source": "rows.csv", "test": "test.csv", "validation": str(tmp_path / "other.csv")}
+    job = Job.from_dict({"task": {"use": "linear_regression"}, "data": data}).in_folder(tmp_path)
+    assert [*unpack(with_project(job).archive).files] == ["rows.csv"]
 
 
 def test_data_that_stayed_is_found_in_the_base_or_explained(cluster: Cluster, job: Job) -> None:

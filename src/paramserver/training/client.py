@@ -182,6 +182,7 @@ class Client(ControlClient):
         """
         from paramserver.models.files.locations import is_remote
         from paramserver.models.loading.access import Access
+        from paramserver.models.loading.missing_files import needed_by_client
         from paramserver.models.loading.model_names import load_model
         from paramserver.training.results.evaluate import HeldOutData, evaluate, scores_of_sites
 
@@ -207,8 +208,9 @@ class Client(ControlClient):
         pulled, with_statistics = self._pull(pb.PullRequest(job_id=status.job_id, best=best))
         assert with_statistics is not None
         access = Access.if_named(base) if sent is None else Access.unrestricted(Path(base or ".").resolve())
-        model = load_model(settings.task.use, settings.task.options, access)
-        test = HeldOutData(settings, with_statistics, access, model)
+        with needed_by_client():
+            model = load_model(settings.task.use, settings.task.options, access)
+            test = HeldOutData(settings, with_statistics, access, model)
         return evaluate(settings, test.parameters_to_score(pulled.theta), test, model)
 
 

@@ -17,8 +17,10 @@ from paramserver.dashboard.process import run_dashboard
 from paramserver.launch.local.cluster import LocalCluster, check_counts
 from paramserver.launch.ray_cluster import RayCluster
 from paramserver.models.embeddings import declared_tables
+from paramserver.models.files.locations import list_data
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
+from paramserver.models.loading.missing_files import needed_by_client
 from paramserver.models.loading.model_names import load_model, method_loader
 from paramserver.snapshots.repartition import check_partitionable
 from paramserver.system.cores import usable_cores
@@ -160,7 +162,8 @@ def _new_server_attempt(
     if isinstance(server, RayCluster) and server.servers > 1:
         check_partitionable(job, "server_per_machine")
     if job.data.test:
-        check_model(job, arguments.access)
+        with needed_by_client():
+            check_model(job, arguments.access)
     return ServerAttempt(with_project(job.in_folder(arguments.base)), directory, arguments.access, name)
 
 
@@ -174,10 +177,8 @@ def check_model(job: Job, access: Access) -> None:
     """Load the model and the methods, and look for the test data, to find errors before anything starts."""
     resolve(job, method_loader(access))
     test = "" if job.data.sites else job.data.file_of("test")
-    if test and not is_custom(test):
-        path = access.data_path(test)
-        if not path.exists():
-            raise DataError(f"{path}: no such data file")
+    if test and not is_custom(test) and not list_data(test, access):
+        raise DataError(f"{access.data_path(test)}: no such data file")
     if tables := declared_tables(load_model(job.task.use, job.task.options, access)):
         check_job(job, tables)
 

@@ -17,7 +17,8 @@ from paramserver.models.loading.path_rules import casefolded_parts, is_user_code
 from paramserver.system.new_files import atomically
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, RequestError
-from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES
+from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES, is_url, without_drive
+from paramserver.wire.job.schema import Job
 
 _MAX_PATH_BYTES = 768
 #: Maximum length of one part of a path. A temporary name adds 18 bytes to the last part.
@@ -78,6 +79,17 @@ def is_sendable_path(name: str) -> bool:
     parts = name.encode().split(b"/")
     is_plain = len(parts) <= _MAX_PARTS and all(0 < len(part) <= _MAX_PART_BYTES and part[:1] != b"." for part in parts)
     return is_plain and is_user_code(PurePosixPath("/", name), PurePosixPath("/"))
+
+
+def names_for_workers(job: Job) -> list[str]:
+    """Return the names of the data and of the earlier model that workers read."""
+    names = [job.data.file_of(key) for key in ("source", "label", "validation")]
+    return [name for name in (*names, job.task.start) if name and isinstance(name, str)]
+
+
+def is_outside_project(name: str) -> bool:
+    """Return whether a name does not start at the job's folder, so that it cannot refer to a file that was sent."""
+    return name.startswith(("/", "~/", "../")) or name != without_drive(name) or is_url(name)
 
 
 def _check_names(names: Iterable[str]) -> None:

@@ -124,7 +124,7 @@ def _load_module(name: str, module: str, attribute: str, access: Access, error: 
     except Exception as cause:
         raise error(f"{name!r}: importing {module} failed: {describe_error(cause)}") from cause
     if spec is None:
-        raise error(f"{name!r}: no module {missing!r} on this worker's path")
+        raise error(f"{name!r}: no module {missing!r} on this {access.process}'s path")
     access.check_source(name, spec, attribute, error)
     return _execute(name, module, spec, attribute, error)
 

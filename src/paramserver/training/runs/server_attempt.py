@@ -13,6 +13,7 @@ from paramserver.client.progress.advice import idle_workers, missing_sites
 from paramserver.client.progress.terminal import Progress
 from paramserver.client.progress.view import View
 from paramserver.models.loading.access import Access
+from paramserver.models.loading.missing_files import needed_by_client
 from paramserver.system.signals import Terminated
 from paramserver.training.client import RunClient
 from paramserver.training.directory.run_directory import RunDirectory
@@ -63,6 +64,11 @@ class ServerAttempt(TrainingAttempt):
         #: The state of the job in the last update.
         self._state = ""
         self._copier: SnapshotCopier | None = None
+
+    def check_before_start(self) -> None:
+        """Load what the result needs. An error explains that the workers' copy of the model is not enough."""
+        with needed_by_client():
+            super().check_before_start()
 
     def detach(self, client: RunClient) -> Status:
         """Submit the job and return its status. A later `train` with the same directory fetches its result."""
