@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.examples import Examples, rows_in, tree_leaves, tree_map
 from paramserver.wire.errors import DataError
+from paramserver.wire.statistics.labels import unseen_classes_text
 
 
 class ArrayExamples(Examples):
@@ -109,8 +110,6 @@ def class_numbers_of(y: NDArray[Any], names: Sequence[str]) -> NDArray[np.int64]
     indices = np.minimum(np.searchsorted(known, y), len(known) - 1)
     unseen = known[indices] != y
     if unseen.any():
-        raise DataError(
-            f"training has the classes {', '.join(map(repr, names[:10]))}, but {unseen.sum()} rows have others, such "
-            f"as {str(y[unseen][0])!r}: leave out these rows, or add such rows to the training data"
-        )
+        classes = ", ".join(map(repr, names[:10]))
+        raise DataError(unseen_classes_text(classes, int(unseen.sum()), unseen.size, repr(str(y[unseen][0]))))
     return indices.astype(np.int64)

@@ -73,7 +73,8 @@ class WarmStart(NamedTuple):
             more = ", …" if len(new) > 3 else ""
             raise ModelError(
                 f"{self} does not know {', '.join(new[:3])}{more}, and has no parameters for new "
-                "classes or categories: leave out these rows, or train a new model without start"
+                "classes or categories: spell them as in the earlier data, leave out the rows that have them, or train "
+                "a new model without start"
             )
         stats.features = max(stats.features, earlier.features)
         # Only dense features are centred, and the new data must be treated like the earlier data.

@@ -40,6 +40,7 @@ from paramserver.wire.statistics.labels import (
     format_labels,
     kind_of_labels,
     labels_of,
+    unseen_classes_text,
 )
 from paramserver.wire.statistics.notes import left_out_note
 from paramserver.worker.data.examples import all_examples, are_read_by_model
@@ -71,6 +72,7 @@ class ScoringReader:
         self._has_rows = False
         self._lacks_weights = False
         self._unknown_categories = Counter[tuple[str, str]]()
+        self._labelled_rows = 0
         #: Number of rows whose class the training data did not have, and the first such label.
         self._unseen_rows = 0
         self._unseen_label = ""
@@ -126,10 +128,8 @@ class ScoringReader:
             return
         stats = self._encoding.stats
         known = ", ".join(map(repr, stats.names[:10])) if stats.names else format_labels(labels_of(stats))
-        raise DataError(
-            f"{self._name}: training has the classes {known}, but {self._unseen_rows} rows have others, such as "
-            f"{self._unseen_label}: leave out these rows, or add such rows to the training data"
-        )
+        problem = unseen_classes_text(known, self._unseen_rows, self._labelled_rows, self._unseen_label)
+        raise DataError(f"{self._name}: {problem}")
 
     def _read(self, source: Source, rows: NDArray[np.int64]) -> Batch | None:
         """Return the rows that count; None if there are none, or if `finish` is going to refuse the data."""
@@ -144,6 +144,7 @@ class ScoringReader:
         selected = self._filter.apply(selected)
         if not len(selected.y):
             return None
+        self._labelled_rows += len(selected.y)
         x = selected.x.read()
         add_unknown_categories(self._unknown_categories, self._encoding.unknown(x, source.categories))
         known = () if stats.names else labels_of(stats)

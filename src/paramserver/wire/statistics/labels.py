@@ -98,6 +98,14 @@ def format_labels(labels: Sequence[int] | Sequence[str]) -> str:
     return ", ".join(map(str, labels))
 
 
+def unseen_classes_text(known: str, unseen_rows: int, rows: int, example: str) -> str:
+    """Return the error message for rows whose class is not among the `known` classes of the training data."""
+    problem = f"training has the classes {known}, but {unseen_rows} rows have others, such as {example}"
+    if unseen_rows == rows:
+        return f"{problem}. No row has a known class: spell the labels as in training, or check the label's column"
+    return f"{problem}: leave out these rows, or add such rows to the training data"
+
+
 def label_text(label: Any) -> str:
     """Return a label as `data.class_weight` names it. Whole numbers and booleans become decimal integers."""
     is_whole = isinstance(label, int | float | np.number | np.bool_) and float(label).is_integer()
