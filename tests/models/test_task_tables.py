@@ -71,6 +71,7 @@ def test_tables_need_keys() -> None:
         ({"w": np.zeros(1, int), "v": np.zeros(1, int)}, "a dict with w is expected"),
         ({"w": [1, 2]}, "for table 'w'"),
         ({"w": np.zeros(2)}, "a float64 array"),
+        ({"w": np.array(["u1"])}, r"ps\.hash_keys\('w', ids\).*Python's hash"),
         (ValueError("no"), "raised ValueError: no"),
     ],
 )

@@ -5,8 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 from typing import Any
+from uuid import UUID
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import paramserver as ps
@@ -29,6 +31,45 @@ def test_python_integers_keep_all_64_bits(keys: Any) -> None:
 def test_other_keys_are_refused(keys: list[Any], told: str) -> None:
     with pytest.raises(ps.ModelError, match=told):
         checked_keys("t", keys)
+
+
+@pytest.mark.parametrize(
+    "ids",
+    [
+        ["u1", "u2"],
+        np.array(["u1", "u2"]),
+        [b"\xff", b"u2"],
+        np.array(["u1", 2], object),
+        pd.Series(["u1", None]),
+        pd.Categorical(["u1", "u2"]),
+        [0.5, np.nan],
+        [("u", 1), ("u", 2)],
+        [UUID(int=1), UUID(int=2)],
+        {"u1", "u2"},
+    ],
+    ids=lambda ids: type(ids).__name__,
+)
+def test_other_ids_lead_to_hash_keys(ids: Any) -> None:
+    with pytest.raises(ps.ModelError, match=r"ps\.hash_keys\('t', ids\).*str\(\).*Python's hash\(\)") as error:
+        checked_keys("t", ids)
+    assert "whole numbers" not in str(error.value)
+    assert len({*checked_keys("t", ps.hash_keys("t", [*map(str, ids)]))}) == 2
+
+
+def test_floats_are_to_be_cast_only_if_they_are_exact() -> None:
+    with pytest.raises(ps.ModelError, match=r"whole numbers, so convert them with np\.asarray\(keys, np\.int64\)"):
+        checked_keys("t", np.float32([1, 2**23]))
+    with pytest.raises(ps.ModelError, match="may have lost digits"):
+        checked_keys("t", np.float32([1, 2**25]))
+
+
+def test_a_column_of_objects_may_hold_integers() -> None:
+    assert checked_keys("t", pd.Series([5, 2**64 - 1], dtype=object)).tolist() == [5, -1]
+
+
+def test_the_keys_of_start_lead_to_hash_keys() -> None:
+    with pytest.raises(ps.RequestError, match=r"ps\.hash_keys\('w', ids\)"):
+        ps.train("linear_regression", "builtin:diabetes", start={"w.keys": ["u1"], "w.rows": [[0.0]]}, workers=0)
 
 
 def test_a_module_trains_as_in_a_plain_pytorch_loop(address: str, torch: Any) -> None:

@@ -25,6 +25,7 @@ from paramserver.wire.tensors.embeddings import (
     tensor_names,
     versions_name,
 )
+from paramserver.wire.tensors.key_advice import key_advice
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.overwrites import guarded, unchanged
 
@@ -66,7 +67,10 @@ def keys_of(model: Model, tables: Mapping[str, Table], batch: Batch) -> dict[str
         raise ModelError(f"keys returned {describe(keys_by_table)}; a dict with {', '.join(tables)} is expected")
     for name, keys in keys_by_table.items():
         if not isinstance(keys, np.ndarray) or keys.dtype.kind not in "iu":
-            raise ModelError(f"keys returned {describe(keys)} for table {name!r}; an array of int64 is expected")
+            raise ModelError(
+                f"keys returned {describe(keys)} for table {name!r}; an array of int64 is expected. "
+                f"{key_advice(name, keys)}"
+            )
     # Hashes above 2⁶³ keep their bits: the cast wraps around.
     return {name: keys_by_table[name].astype(np.int64, copy=False) for name in tables}
 

@@ -25,6 +25,7 @@ from paramserver.wire.tensors.embeddings import (
     tensor_names,
     versions_name,
 )
+from paramserver.wire.tensors.key_advice import key_advice
 from paramserver.wire.tensors.layout import Array, is_finite
 from paramserver.worker.exchange.buffers import Buffer
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
@@ -198,22 +199,29 @@ def checked_keys(table: str, keys: Any) -> Keys:
     Raises:
         ModelError: if they are not whole numbers, or need more bits.
     """
-    if not hasattr(keys, "dtype") and (unsigned := _as_unsigned(table, keys)) is not None:
-        return unsigned.astype(np.int64)
-    array = _as_numeric_array(f"the list of keys for table {table!r}", keys)
-    if array.size and array.dtype.kind == "f":
-        raise ModelError(f"the keys for table {table!r} have the type {array.dtype}, but must be 64-bit integers")
+    values = _as_numpy(f"the list of keys for table {table!r}", keys)
+    try:
+        array = np.asarray(values)
+    except ValueError:
+        array = np.asarray(None)
+    may_be_integers = array.dtype.kind == "O" or (array.dtype.kind == "f" and not hasattr(keys, "dtype"))
+    if may_be_integers and (unsigned := _as_unsigned(table, values)) is not None:
+        array = unsigned
+    if (array.size and array.dtype.kind not in "iu") or np.ma.is_masked(keys):
+        shown = reprlib.repr(values.tolist() if hasattr(values, "tolist") else values)
+        raise ModelError(
+            f"the keys for table {table!r} are {shown}, but must be 64-bit integers in a list or an array. "
+            f"{key_advice(table, values)}"
+        )
     return array.astype(np.int64, order="C")
 
 
 def _as_unsigned(table: str, keys: Any) -> Array | None:
     """Return Python integers as uint64 if numpy has no integer type for them, as for `[5, 2**63]`; otherwise None."""
     try:
-        if np.asarray(keys).dtype.kind not in "fO":
-            return None
+        objects = np.array(keys, object)
     except ValueError:
         return None
-    objects = np.array(keys, object)
     if not all(isinstance(key, Integral) for key in objects.flat):
         return None
     for key in map(int, objects.flat):

@@ -31,6 +31,7 @@ from paramserver.wire.errors import DataError, ModelError, RequestError, how_to_
 from paramserver.wire.job.schema import Job, named_arrays
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Keys, Table, check_versions, is_ascending, tensor_names, versions_name
+from paramserver.wire.tensors.key_advice import key_advice
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.versions import FORMAT_FILE
 
@@ -151,7 +152,9 @@ class WarmStart(NamedTuple):
         allowed = {table.dim, dim_without_memory}
         if self.job is not None:
             allowed = {table.dim if self.job.train.uses_local_steps else dim_without_memory}
-        if rows.shape not in [(keys.size, dim) for dim in allowed] or keys.dtype != np.int64 or not is_ascending(keys):
+        if keys.dtype != np.int64:
+            raise ModelError(f"{self}: table {name!r} has {keys.dtype} keys, not int64. {key_advice(name, keys)}")
+        if rows.shape not in [(keys.size, dim) for dim in allowed] or not is_ascending(keys):
             raise ModelError(
                 f"{self}: table {name!r} has keys of shape {keys.shape} and rows of shape {rows.shape}; "
                 f"ascending keys (n,) and rows (n, {' or '.join(map(str, sorted(allowed)))}) are expected"

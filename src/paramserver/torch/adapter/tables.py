@@ -11,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from paramserver.pull_push.arrays import checked_keys
 from paramserver.pull_push.connection import Connection
 from paramserver.torch.model.embeddings.stand_in import StandIn
 from paramserver.torch.model.embeddings.weights import check_meta_tensors, sparse_weights
@@ -81,7 +82,7 @@ class Tables:
                 continue
             rows = weight.parameter.detach().to("cpu", dtype, copy=rows_name in given).numpy()
             if rows_name in given:
-                keys = np.asarray(given.get(keys_name))
+                keys = checked_keys(name, given.get(keys_name, ()))
                 if (
                     np.shape(given[rows_name]) != (*keys.shape, rows.shape[1])
                     or ((keys < 0) | (keys >= len(rows))).any()
@@ -153,7 +154,7 @@ class Tables:
                 raise ModelError(f"prefetch got {layer!r:.80}, but needs the layer itself, as in {{model.items: ids}}")
             # Other layers have their rows already, so the loop also runs with `sparse=False`.
             if self._names.get(layer) in self._hooks:
-                wanted.setdefault(self._names[layer], []).append(indices.numpy(force=True).ravel())
+                wanted.setdefault(self._names[layer], []).append(checked_keys(self._names[layer], indices).ravel())
         if distinct := {name: np.unique(np.concatenate(each)) for name, each in wanted.items()}:
             rows = self._pull(distinct)
             self._prefetched |= {name: (distinct[name], rows[name]) for name in distinct}
