@@ -174,3 +174,29 @@ def test_an_extra_column_is_not_mistaken_for_the_label() -> None:
     of_table = ps.train("linear_regression", both, label="3", workers=0, run=False).model
     assert of_table is not None
     np.testing.assert_array_equal(of_table.predict(both), model.predict(x))
+
+
+@pytest.mark.parametrize(
+    ("use", "keys"), [("logistic_regression", {}), ("sparse_logistic_regression", {"hash": ["town"]})]
+)
+def test_blanks_do_not_separate_csv_files_and_data_frames(tmp_path: Path, use: str, keys: dict[str, Any]) -> None:
+    text = "size,town,y\n" + '1,Graz,no\n1,"Ulm",yes\n' * 30
+    (plain := tmp_path / "plain.csv").write_text(text, encoding="utf-8")
+    (padded := tmp_path / "padded.csv").write_text(text.replace(",", ", "), encoding="utf-8")
+    frame = pd.read_csv(padded)
+    tables = plain, padded, frame
+    for table in tables:
+        model = ps.train(use, table, label="y", workers=0, **keys).model
+        labels = frame[" y"] if table is frame else frame[" y"].str.strip()
+        for other in tables:
+            assert model.predict(other).tolist() == labels.tolist()
+            assert model.evaluate(other) == model.evaluate(plain)
+
+
+def test_nobody_is_told_to_leave_out_all_rows() -> None:
+    x = np.arange(20.0)[:, None]
+    model = ps.train("logistic_regression", (x, ["no", "yes"] * 10), workers=0).model
+    with pytest.raises(ps.DataError, match=r"20 rows have others, such as 'no\.'\. No row has a known class: spell"):
+        model.evaluate((x, ["no.", "yes."] * 10))
+    with pytest.raises(ps.DataError, match=r"but 10 rows have others, such as 'no\.': leave out these rows"):
+        model.evaluate((x, ["no.", "yes"] * 10))

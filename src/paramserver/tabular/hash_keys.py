@@ -18,8 +18,9 @@ from paramserver.wire.errors import DataError
 def hash_keys(column: str, ids: Any) -> NDArray[np.int64]:
     """Return the keys that `hash` gives to some ids of a column, for example to look up their embeddings.
 
-    A key depends only on the column's name and the id's text, so 7 and "7" have the same one. Every text has a key, so
-    a misspelt column is not an error. Give times as text, exactly as training has read them.
+    A key depends only on the column's name and the id's text, so 7 and "7" have the same one. Blanks around an id do
+    not count. Every text has a key, so a misspelt column is not an error. Give times as text, exactly as training has
+    read them.
 
     Example:
         >>> import paramserver as ps

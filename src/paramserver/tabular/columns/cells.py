@@ -124,8 +124,24 @@ def as_text(cells: Any) -> Any:
     return cells.cast(pa.string())
 
 
+def without_blanks(strings: Any) -> Any:
+    """Strip the blanks around each cell of an Arrow array of text. A cell that has only blanks becomes missing."""
+    # As int8, the bytes of blanks outside ASCII are negative. This test is so fast that most columns pay nothing.
+    if np.frombuffer(strings.buffers()[2] or b"", np.int8).min(initial=127) > ord(" "):
+        return strings
+    if b'"' in bytes(strings.buffers()[2]):
+        # pandas keeps the quotes of a cell that begins with a blank.
+        strings = pc.replace_substring_regex(strings, r'^\s+"(.*)"\s*$', r"\1")
+    cells = pc.utf8_trim_whitespace(strings)
+    return pc.if_else(pc.binary_length(cells).cast(pa.bool_()), cells, _EMPTY)
+
+
 def category_names(strings: Any) -> Any:
-    """Return an Arrow array of text without the ".0" that pandas adds to whole numbers if another cell is empty."""
+    """Return an Arrow array of text without blanks around it, so that it is spelt the same in every kind of table.
+
+    This also removes the ".0" that pandas adds to whole numbers if another cell is empty.
+    """
+    strings = without_blanks(strings)
     if not (np.frombuffer(strings.buffers()[2] or b"", np.uint8) == ord(".")).any():
         return strings
     return pc.replace_substring_regex(strings, r"^(-?\d+)\.0+$", r"\1")

@@ -92,8 +92,12 @@ def batch_labels(
         here, before = ("text", "numbers") if not stats.names else ("numbers", "text")
         raise DataError(f"the label {source.label!r} is {here}, but {before} in the training data")
     if source.label_categories is not None:
-        known_names = {name: number for number, name in enumerate(stats.names)}
-        class_indices = np.array([known_names.get(name, -1) for name in source.label_categories], np.int64)
+        # The labels of a DataFrame keep their blanks, so that predictions equal them. Those of a csv file do not.
+        exact = {name: number for number, name in enumerate(stats.names)}
+        stripped = {name.strip(): number for name, number in exact.items()}
+        class_indices = np.array(
+            [exact.get(name, stripped.get(name.strip(), -1)) for name in source.label_categories], np.int64
+        )
         result = class_indices[y.astype(np.int64)]
         return make_read_only(result.astype(dtype)), make_read_only(result) if (result < 0).any() else None
     # Keep labels in float64 until they are standardised: float32 would lose the differences between large values.

@@ -480,7 +480,7 @@ def _refuse_file(data: Any) -> None:
 
 def _id_text(item: Any) -> str:
     """Return a user or an item as text. pandas turns integers into floats if their column has an empty cell."""
-    return str(int(item)) if isinstance(item, float | np.floating) and item.is_integer() else str(item)
+    return str(int(item)) if isinstance(item, float | np.floating) and item.is_integer() else str(item).strip()
 
 
 def write_saved(folder: Path, saved: SavedModel) -> None:

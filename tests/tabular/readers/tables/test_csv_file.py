@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -132,7 +133,7 @@ def test_columns_that_look_like_row_ids_are_kept_and_reported(write: Write, titl
             [[1, 3], ['long\ntext, "quoted"', '5" disk']],
             [2, 4],
         ),
-        ("age,work\n20-29, State-gov\n30-39, ?\n", [["20-29", "30-39"]], [" State-gov", " ?"]),
+        ("age,work\n20-29, State-gov\n30-39, ?\n", [["20-29", "30-39"]], ["State-gov", "?"]),
         ("day,y\n1970-01-02,1\n1970-01-03 12:00:00,2\n", [[1, 2.5]], [1, 2]),
         ("a,y\nTrue,1\n?,2\n", [[1, None]], [1, 2]),
         ("a,b,y\n1,u,no\nNA,,\n4,NA,yes\n", [[1, None, 4], ["u", None, "NA"]], ["no", None, "yes"]),
@@ -173,7 +174,9 @@ ROWS = "1,2\n" * 30
         ("a,y\n1,2\n".encode("utf-16"), {}, ":1: not UTF-8 text; save the file as UTF-8"),
         (b"a,y\n1,2\n3,\xff\n", {}, ":3: not UTF-8 text"),
         (b"gr\xf6\xdfe,y\n1,2\n", {}, ":1: not UTF-8 text"),
-        ("a,b\n1,2,3\n4,5,6\n", {}, ":2: 3 cells found, 2 expected"),
+        ("a,b\n1,2,3\n4,5,6\n", {}, ":1: .*the first line has 2 cells, but the lines below it have 3. It holds 'a,b'"),
+        ("Sales,,\n,,\na,b,y\n1,2,3\n", {}, ":1: .*the first line has 1 cell, but .* have 3. It holds 'Sales,,'"),
+        ("a,b\n1,2,3\n4,5\n", {}, ":2: 3 cells found, 2 expected"),
         ("1,2\n3\n", {}, ":2: 1 cell found, 2 expected"),
         # Cells.
         ("a,b,y\n1,2,3\n,,\n4,,6\n", {"label": "b"}, r":3: the label 'b' is empty"),
@@ -251,6 +254,48 @@ def test_an_error_deep_in_a_large_file_names_its_line(
     monkeypatch.setattr(csv_file, "BLOCK_BYTES", 100)
     with pytest.raises(DataError, match=message):
         open_source(write(b"a,y\n" + lines("{}").encode() + row + b"\n")).read(0, 201)
+
+
+PADDED = [
+    ["town", "size", "user", "y"],
+    *[['"Ulm, Donau"', "3", "u", "no"], ["Graz", "NA", '"v"', "yes"], ["", "?", "", "no"], ['""', '"4"', "7", ""]] * 9,
+    ['"a, ""b"", c"', "5", "u2", "yes"],
+]
+
+
+@pytest.mark.parametrize("block_bytes", [100, csv_file.BLOCK_BYTES])
+@pytest.mark.parametrize("delimiter", [",", ";", "\t"])
+@pytest.mark.parametrize("padding", [" {}", "{} ", "  {}  ", "{}\u00a0"])
+def test_blanks_around_cells_change_nothing(
+    write: Write, monkeypatch: pytest.MonkeyPatch, padding: str, delimiter: str, block_bytes: int
+) -> None:
+    def read(padding: str, **keys: Any) -> Any:
+        text = "".join(delimiter.join(map(padding.format, row)) + "\n" for row in PADDED)
+        source = open_source(write(gzip.compress(text.encode()), "data.csv.gz"), allow_missing=True, **keys)
+        return source.columns, cells(source) if not keys else source.read_all().x[:, ::2].tolist()
+
+    monkeypatch.setattr(csv_file, "BLOCK_BYTES", block_bytes)
+    assert read(padding) == read("{}")
+    assert read(padding, hash=["town", "user"]) == read("{}", hash=["town", "user"])
+    assert read(padding)[1][0][0][-5:] == ["Ulm, Donau", "Graz", None, None, 'a, "b", c']
+
+
+@pytest.mark.parametrize("title", ["|fold 2", "Sales", "Sales of May", "Sales, 2024", "[Sales]", "2024"])
+@pytest.mark.parametrize("delimiter", [",", ", ", ";", "\t"])
+@pytest.mark.parametrize("header", ["", "a,b,y\n", "\nby month\na,b,y\n"])
+def test_a_title_is_named_and_can_become_a_comment(write: Write, title: str, delimiter: str, header: str) -> None:
+    table = (header + "1,2,3\n" * 5).replace(",", delimiter)
+    with pytest.raises(DataError, match=r"data\.csv:1: .* the lines below it have 3\. .* put # before it") as error:
+        open_source(write(f"{title}\n{table}"))
+    assert repr(title) in str(error.value)
+    assert open_source(write(f"#{title}\n{table}".replace("by month", "#"))).rows == 5
+
+
+def test_a_single_column_may_have_decimal_commas_but_no_title(write: Write) -> None:
+    keys: dict[str, Any] = {"known": TrainingColumns(("a",), "y", {}, False, 1), "has_label": False}
+    assert cells(open_source(write("a\n1,5\n2,5\n"), **keys))[0] == [[1.5, 2.5]]
+    with pytest.raises(DataError, match=r":1: .*the first line has 2 cells, but the lines below it have 1"):
+        open_source(write("Sales, 2024\na\n1\n2\n"), **keys)
 
 
 #: Titles, label, kinds of the columns, whether the label is text, and number of features.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import re
 from collections.abc import Collection, Generator, Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import islice
@@ -13,8 +14,8 @@ import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
 from paramserver.models.files.data_file import DataFile
-from paramserver.models.loading.error_text import safe_error_text
-from paramserver.tabular.columns.cells import Kind
+from paramserver.models.loading.error_text import safe_error_text, safe_repr
+from paramserver.tabular.columns.cells import Kind, without_blanks
 from paramserver.tabular.columns.column_roles import ColumnChoice, clean_names
 from paramserver.tabular.columns.column_types import ColumnConverter
 from paramserver.tabular.readers.tables.arrow_threads import TrackedStream, tracked
@@ -22,10 +23,12 @@ from paramserver.tabular.readers.tables.column_table import ColumnTable, TableFi
 from paramserver.tabular.readers.tables.csv_dialect import (
     NUMBER,
     HeaderRule,
+    OddLine,
     has_names,
     has_words_above_numbers,
     is_year,
     sniff,
+    split_lines,
 )
 from paramserver.tabular.readers.tables.streams import open_content
 from paramserver.tabular.readers.unsupported import unsupported
@@ -110,6 +113,8 @@ class CsvFile(TableFile):
             return
         if dialect.is_foreign:
             raise unsupported(str(file), "its first line does not look like a row of a csv file")
+        if dialect.odd_line is not None:
+            raise _odd_line_error(file, dialect.odd_line)
         self._dialect = dialect
         self._head = head
         self.decimal = dialect.decimal
@@ -163,9 +168,10 @@ class CsvFile(TableFile):
                 strings_can_be_null=True,
             ),
         }
-        with arrow_csv.open_csv(TrackedStream(content), **options) as reader:
+        with arrow_csv.open_csv(TrackedStream(_QuotesFirst(content, dialect.delimiter)), **options) as reader:
             while batches := [*islice(reader, BLOCK_BYTES // block_bytes)]:
-                yield pa.Table.from_batches(batches).rename_columns([*read.values()])
+                columns = zip(*(map(without_blanks, batch.columns) for batch in batches), strict=True)
+                yield pa.table([*map(pa.chunked_array, columns)], names=[*read.values()])
 
     def _without_empty_rows(self, content: bytes) -> bytes:
         """Drop the trailing empty rows that spreadsheets write."""
@@ -202,7 +208,7 @@ class CsvFile(TableFile):
             # Python cannot read cells of more than 128 KiB.
             suppress(csv.Error),
         ):
-            reader = csv.reader(islice(lines, above, None), delimiter=self._dialect.delimiter)
+            reader = split_lines(islice(lines, above, None), self._dialect.delimiter)
             for cells in reader:
                 if len(cells) > 1 or "".join(cells).strip():
                     yield f"{self.file}:{above + reader.line_num}", cells
@@ -220,6 +226,25 @@ class CsvFile(TableFile):
         return DataError(f"{self.file}: {safe_error_text(error)}")
 
 
+class _QuotesFirst(io.BufferedIOBase):
+    """Removes the spaces before quoted cells from a stream. pyarrow would take such quotes for text."""
+
+    def __init__(self, content: io.BufferedIOBase, delimiter: str) -> None:
+        self._content = content
+        self._rest = b""
+        # Inside a quoted cell, this matches only before the closing quote, where the spaces are stripped anyway.
+        start = re.escape(delimiter.strip(" ")) + r"\r\n"
+        self._spaces = re.compile(rf' (?<![^{start}] ) *(?="(?!")|"" *(?![^{start}]))'.encode())
+
+    def read(self, count: int | None = None, /) -> bytes:
+        """Read up to `count` bytes. They end with a line, unless that is longer."""
+        assert count is not None
+        block = self._rest + self._content.read(count - len(self._rest))
+        end = block.rfind(b"\n") + 1 or len(block)
+        block, self._rest = block[:end], block[end:]
+        return self._spaces.sub(b"", block) if b'"' in block and b" " in block else block
+
+
 def _given_names(file: DataFile, width: int, choice: ColumnChoice) -> list[str]:
     """Return the names from `columns` for a file of this width; [] if the columns are matched by position instead.
 
@@ -233,6 +258,16 @@ def _given_names(file: DataFile, width: int, choice: ColumnChoice) -> list[str]:
         raise DataError(f"{file} has {width} columns, but `columns` has {len(names)} names: name them all, in order")
     without_label = [name for name in names if name != choice.known.label]
     return without_label if len(without_label) == width else []
+
+
+def _odd_line_error(file: DataFile, line: OddLine) -> DataError:
+    noun = "cell" if line.width == 1 else "cells"
+    return unsupported(
+        f"{file}:{line.number}",
+        f"the first line has {line.width} {noun}, but the lines below it have {line.width_below}. It holds "
+        f"{safe_repr(line.text[:100])}. If it is a title or a remark, delete it or put # before it. If it is the "
+        "header or a row, give it one cell for each column",
+    )
 
 
 def _not_utf8(place: str) -> DataError:
