@@ -108,7 +108,7 @@ class _OneJob(WorkerSession):
 
 
 def _missing_file_advice(error: Exception, job: Job, options: WorkerOptions, project: Path | None) -> str:
-    """Return a line to append to an error about a missing file: which machine needs it, and how to get it there.
+    """Return advice to append to an error about a missing file: which machine needs it, and how to get it there.
 
     `project` is the folder of the files that were sent, if this worker uses them. Other errors get an empty string.
     """
@@ -145,7 +145,7 @@ def _missing_file_advice(error: Exception, job: Job, options: WorkerOptions, pro
         )
     if "ModuleNotFoundError" in text or "no module " in text:
         advice += ". If it is a package, install it there"
-    return f"\nThe worker on {socket.gethostname()} needs this file. {advice}"
+    return f". The worker on {socket.gethostname()} needs this file. {advice}"
 
 
 def main(options: WorkerOptions) -> int:

@@ -95,12 +95,12 @@ def install_project(job_id: str, project: Archive, base: Path) -> Path:
 
 
 def missing_file_hint(folder: Path, error: str) -> str:
-    """Return a line to append to an error that mentions a file that was not sent; otherwise an empty string."""
+    """Return advice to append to an error that mentions a file that was not sent; otherwise an empty string."""
     last = error.strip().rpartition("\n")[2]
     for name, why in _read_manifest(folder).get("missing", {}).items():
         if name in last:
             return (
-                f"\n{name} was not sent with the job, because {why}. Copy it to the same place below the --base of the "
+                f". {name} was not sent with the job, because {why}. Copy it to the same place below the --base of the "
                 f"worker on {socket.gethostname()}"
             )
     return ""

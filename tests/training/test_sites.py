@@ -227,7 +227,7 @@ def test_a_job_fails_with_the_name_of_a_site_whose_file_is_missing(cluster: Clus
     (cluster.folder / "b").mkdir()
     for site in "ab":
         start(cluster, control, site, "--name", site)
-    with pytest.raises(ps.DataError, match=r"site b: .*rows\.csv: no such data file\n.* the worker's --site"):
+    with pytest.raises(ps.DataError, match=r"site b: .*rows\.csv: no such data file\. .* the worker's --site"):
         train(control, "linear_regression", sites=2)
     write_line(cluster.folder / "b", 2)
     (cluster.folder / "a/test.csv").write_text("x,y\n1,1\n", encoding="utf-8")
