@@ -242,7 +242,7 @@ def test_every_viewer_learns_that_the_loss_has_not_fallen(address: str, caplog: 
     curvature = np.mean(SCALED**2)
     last = np.mean(4 * curvature * (1 - 1e-5 * curvature) ** (2 * np.arange(200, 300)))
     assert f"it began at {4 * curvature:.4g} and ended at {last:.4g}." in warning
-    assert "try raising learning_rate=1e-05: θ has hardly moved" in warning
+    assert "raise learning_rate=1e-05, because θ has hardly moved" in warning
     assert caplog.text.count(warning) == 1
     with ps.Client(address) as client:
         assert client.jobs()[-1].reason == "all 300 steps are complete, but the loss has not fallen"

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,7 @@ from tests.support.server.engine import Cluster
 
 #: The loss of guessing one of ten classes.
 CHANCE = math.log(10)
+UNMOVED: dict[str, Any] = {"theta": (5.0, 5.001), "learning_rate": 1e-5}
 
 
 def warning_after(
@@ -26,17 +28,20 @@ def warning_after(
     theta: tuple[float, float] = (1.0, 3.0),
     gradient: float = 1.0,
     cause: Cause = "program",
+    layers: int = 1,
+    ranks: Sequence[int] = (),
     **settings: Any,
 ) -> str:
-    """Push these losses from the ranks in turn, and stop the job. `theta` has its first and its last magnitude."""
+    """Push these losses from `ranks`, or from all in turn, and stop. `theta` has the first and last magnitude."""
     cluster = Cluster()
-    cluster.engine = Engine(program_job({"w": (1,)}, {}, workers, True, settings), BUILT_IN)
+    shapes = {f"w{layer}": (2, 2) for layer in range(layers)}
+    cluster.engine = Engine(program_job(shapes, {}, workers, True, settings), BUILT_IN)
     for rank in range(workers):
         cluster.join(str(rank), allowed_shards=frozenset([rank]))
     cluster.finish("0")
     cluster.feed(ev.Sampled(0, 1, gradient, theta[0]))
     for number, loss in enumerate(losses):
-        cluster.finish(str(number % workers), loss=float(loss), samples=32)
+        cluster.finish(str(ranks[number] if ranks else number % workers), loss=float(loss), samples=32)
     cluster.feed(ev.Sampled(0, cluster.engine.version, gradient, theta[1]))
     cluster.feed(ev.StopRequested("stopped", cause))
     return cluster.engine.warnings.texts.get("no_gain", "")
@@ -53,11 +58,13 @@ SILENT = {
     "a gain after a long plateau": [*[1.0] * 500, *[0.5] * 100],
     "a gain after a jump": [2.3, 50.0, *np.linspace(2.3, 1.0, 300)],
     "a negative loss that falls": np.linspace(-1, -2, 100),
+    "a small fall of a loss with an offset": np.linspace(-493, -500, 100),
+    "a first loss long after the start": [*[math.nan] * 50, *[1.0] * 50],
     "a loss of zero": [0.0] * 50,
     "no loss": [math.nan] * 50,
     "too few losses": [1.0] * 19,
     "too much noise": [0.1, 1.9] * 100,
-    "losses whose sum overflows": [1e308, -1e308, 1e306, -1e306] * 20,
+    "losses whose sum overflows": [sys.float_info.max] * 60,
 }
 
 
@@ -70,11 +77,10 @@ def test_there_is_no_warning_without_evidence(case: str) -> None:
     ("losses", "facts"),
     [
         ([1.5] * 20, "fallen: it began at 1.5 and ended at 1.5."),
-        ([-1.5] * 20, "fallen: it began at -1.5 and ended at -1.5."),
         ([1.5, math.nan] * 20, "fallen: it began at 1.5 and ended at 1.5."),
-        ([1.5, *[1.49] * 20], "fallen much: it began at 1.5 and ended at 1.49."),
+        ([1.5, *[1.49] * 20], "fallen clearly: it began at 1.5 and ended at 1.49."),
         ([2.3, *[0.5] * 900, *[2.3] * 100], "fallen: it began at 2.3 and ended at 2.3."),
-        ([2.6, 2.0, 40.0, *[CHANCE] * 50], "fallen much: it began at 2.6, jumped to 40 and ended at 2.303."),
+        ([2.6, 2.0, 40.0, *[CHANCE] * 50], "fallen clearly: it began at 2.6, jumped to 40 and ended at 2.303."),
     ],
 )
 def test_the_warning_has_the_first_and_the_last_loss(losses: list[float], facts: str) -> None:
@@ -92,8 +98,10 @@ def test_noisy_batches_rarely_hide_a_lack_of_progress_or_imitate_it() -> None:
     ("settings", "advice"),
     [
         ({"gradient": 0.0}, "check how the gradient is computed"),
-        ({"theta": (5.0, 5.01)}, "try raising learning_rate=0.1: θ has hardly moved"),
-        ({"theta": (0.0, 1.0)}, "θ began as zeros"),
+        (UNMOVED, "raise learning_rate=1e-05, because θ has hardly moved"),
+        ({"theta": (5.0, 5.0)}, "check that each step pulls θ"),
+        ({"theta": (0.0, 1.0), "layers": 2}, "θ began as zeros"),
+        ({"theta": (0.0, 1.0)}, "check that each step pulls θ"),
         ({"mode": "async", "workers": 4, "momentum": 0.9}, "lower momentum=0.9, and then learning_rate=0.1: the mean"),
         ({"mode": "async", "workers": 4}, "check that each step pulls θ"),
         ({"workers": 2, "momentum": 0.9}, "check that each step pulls θ"),
@@ -104,7 +112,19 @@ def test_the_warning_names_the_likely_cause(settings: dict[str, Any], advice: st
 
 
 def test_a_loss_that_has_risen_needs_a_lower_rate_however_little_theta_has_moved() -> None:
-    assert "Otherwise, lower learning_rate=0.1" in warning_after([1.0, *[1.2] * 50], theta=(5.0, 5.01))
+    assert "Otherwise, lower learning_rate" in warning_after([1.0, *[1.2] * 50], **UNMOVED)
+
+
+@pytest.mark.parametrize("losses", [[0.1, 1.9] * 15, [-1.5] * 20], ids=["noisy", "negative"])
+def test_any_loss_is_judged_if_theta_has_not_moved(losses: list[float]) -> None:
+    assert not warning_after(losses)
+    assert warning_after(losses, **UNMOVED)
+    assert warning_after(losses, gradient=0.0)
+
+
+def test_a_rank_with_harder_data_does_not_hide_the_gain_of_another() -> None:
+    losses = [*np.linspace(3, 0.5, 20), *[8.0] * 200]
+    assert not warning_after(losses, workers=2, ranks=[0] * 20 + [1] * 200, mode="async")
 
 
 @pytest.mark.parametrize("cause", ["interrupt", "abandoned"])
