@@ -33,7 +33,7 @@ MODEL_FORMAT = 4
 STATE_FORMAT = 15
 
 #: Converted data in the cache: its files, and the interpretation of cells. Entries of another format are not used.
-CACHE_FORMAT = 14
+CACHE_FORMAT = 15
 
 #: Describes a saved model or a run directory, as in `{"kind": "model", "format": 4, "written_by": "0.1.0"}`.
 FORMAT_FILE = "format.json"
