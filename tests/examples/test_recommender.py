@@ -92,7 +92,18 @@ def test_the_recommender_tutorial_leads_to_predictions(tmp_path: Path, tables: s
         (tmp_path / f"{name}.py").write_text(code, encoding="utf-8")
     if tables == "ordinary":
         assert last_score(tmp_path, "plain.py") == 1
-    [command] = re.findall(r"^    paramserver (launch .*)", page, re.MULTILINE)
+    command, next_day = re.findall(r"^    paramserver (launch .*)", page, re.MULTILINE)
     assert last_score(tmp_path, "-m", "paramserver.cli", *command.split()) == 1
     printed = subprocess.check_output([sys.executable, "predict.py"], cwd=tmp_path, env=subprocess_env(), text=True)
     assert [item % 2 for item in json.loads(printed)] == [1] * 5
+
+    [init] = re.findall(r"pass `(init=.*?)`", page)
+    further = "import safetensors.numpy\n" + train.replace("epochs=3", f"epochs=1, {init}")
+    # With these rates, only a run that starts from the last result can be accurate.
+    (tmp_path / "train.py").write_text(further.replace("0.05", "1e-6").replace("0.01", "1e-6"), encoding="utf-8")
+    start = Path(shutil.copy(tmp_path / "runs/train/theta.safetensors", tmp_path / "start.safetensors"))
+    output = subprocess.check_output(
+        [sys.executable, "-m", "paramserver.cli", *next_day.split()], cwd=tmp_path, env=subprocess_env(), text=True
+    )
+    assert output.endswith("accuracy 1.00\n")
+    assert (tmp_path / "runs/train/theta.safetensors").read_bytes() != start.read_bytes()

@@ -35,10 +35,9 @@ MAX_ERROR = 0.06
 #: The first loss is the mean of as few updates as give this relative standard error. More would include later changes.
 FIRST_LOSS_ERROR = 0.02
 
-#: A fall by this share counts, even if it could be noise.
-CLEAR_FALL = 0.05
-#: A smaller fall counts from this share on, if it also exceeds `STANDARD_ERRORS`.
+#: The loss must change by this share.
 MIN_FALL = 0.03
+#: Noise rarely changes a mean by more than this many standard errors.
 STANDARD_ERRORS = 2.5
 #: Outside `sync`, a fall of a single rank's loss by this share counts too.
 RANK_FALL = 0.5
@@ -125,14 +124,14 @@ class LossTrend:
         if has_theta_moved:
             is_noisy = noise > min(MAX_NOISE, MAX_ERROR * math.sqrt(half))
             # A negative loss has an unknown offset, so a fall by a small share may be all that is possible.
-            if is_noisy or last < 0 or first - last > max(CLEAR_FALL, min_fall) * first:
+            if is_noisy or last < 0 or first - last > min_fall * first:
                 return None
         # A model that learns in a few updates shows its gain only in a shorter mean.
         for count in range(1, len(early) + 1):
             start = fmean(early[:count])
             if start - last > max(min_fall * abs(start), chance(count)):
                 return None
-        has_risen = last - first > max(CLEAR_FALL * abs(first), chance(len(early)))
+        has_risen = last - first > max(MIN_FALL * abs(first), chance(len(early)))
         return NoGain(first, last, self.highest if has_jumped else None, has_risen)
 
 

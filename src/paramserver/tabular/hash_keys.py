@@ -41,7 +41,7 @@ def hash_keys(column: str, ids: Any) -> NDArray[np.int64]:
     if not isinstance(column, str):
         raise DataError(f"column is {column!r}; its name is expected, as in result.data.columns")
     if isinstance(ids, str | bytes) or not hasattr(ids, "__len__") or len(getattr(ids, "shape", (0,))) != 1:
-        raise DataError(f"ids is {ids!r:.80}; a list or one column is expected. For a single id, write [7]")
+        raise DataError(f"ids is {ids!r:.80}; a list or one column is expected. Put a single id in a list")
     if not len(ids):
         return np.empty(0, np.int64)
     [name] = clean_names([column])

@@ -54,6 +54,7 @@ def batch_losses(means: Any, rows: int, seed: int) -> Any:
 
 SILENT = {
     "a small but steady gain": np.linspace(0.693, 0.66, 300),
+    "a small gain within the noise": [*[0.6, 0.8] * 50, *[0.57, 0.77] * 50],
     "a gain in the first update": [2.0, *[1.0] * 500],
     "a gain after a long plateau": [*[1.0] * 500, *[0.5] * 100],
     "a gain after a jump": [2.3, 50.0, *np.linspace(2.3, 1.0, 300)],
@@ -87,9 +88,10 @@ def test_the_warning_has_the_first_and_the_last_loss(losses: list[float], facts:
     assert warning_after(losses).startswith(f"the loss has not {facts}")
 
 
-def test_noisy_batches_rarely_hide_a_lack_of_progress_or_imitate_it() -> None:
+def test_noisy_batches_usually_show_a_lack_of_progress_and_do_not_imitate_it() -> None:
     flat, falling = np.ones(200), 1 + 0.8 ** np.arange(200)
-    assert sum(bool(warning_after(batch_losses(flat, 64, seed))) for seed in range(100)) >= 85
+    assert sum(bool(warning_after(batch_losses(flat, 64, seed))) for seed in range(100)) >= 75
+    assert sum(bool(warning_after(batch_losses(flat, 64, seed), **UNMOVED)) for seed in range(100)) >= 85
     for rows in (1, 8, 64):
         assert not any(warning_after(batch_losses(falling, rows, seed)) for seed in range(30))
 

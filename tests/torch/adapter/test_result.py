@@ -16,7 +16,9 @@ from torch import nn  # noqa: E402
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper  # noqa: E402
 
 import paramserver as ps  # noqa: E402
+from paramserver.models.files.saved_files import write_theta  # noqa: E402
 from paramserver.torch import connect, load  # noqa: E402
+from paramserver.training.directory.program_versions import ProgramVersion  # noqa: E402
 from tests.support.processes import forked  # noqa: E402
 from tests.support.processes.cluster import subprocess_env  # noqa: E402
 from tests.support.processes.torch_ranks import largest_difference  # noqa: E402
@@ -170,3 +172,24 @@ def test_the_run_directory_of_launch_with_two_servers_is_a_result(tmp_path: Path
     assert done.returncode == 0, done.stderr
     loaded = load(tmp_path / "runs/train", Recommender(True, "meta", 10**12))
     assert torch.equal(loaded(IDS), torch.load(tmp_path / "expected.pt"))
+
+
+@pytest.mark.parametrize(
+    ("status", "warnings", "logged"),
+    [
+        ("done", [], []),
+        ("interrupted", [], [" was interrupted, so this is the model from that point"]),
+        ("done", [{"topic": "no_gain", "text": "the loss has not fallen"}], [": the loss has not fallen"]),
+    ],
+)
+def test_load_says_why_the_result_of_a_run_may_be_poor(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, status: str, warnings: list[dict[str, str]], logged: list[str]
+) -> None:
+    version = ProgramVersion(tmp_path, "0" * 12)
+    version.folder.mkdir(parents=True)
+    theta = {"weight": np.ones((1, 1), np.float32)}
+    write_theta(version.prepare_result(), theta)
+    version.finish_result(theta, (), {"status": status, "warnings": warnings})
+    version.make_latest()
+    assert load(tmp_path, nn.Linear(1, 1, bias=False))(torch.ones(1)) == 1
+    assert [message.removeprefix(f"the run in {tmp_path}") for message in caplog.messages] == logged

@@ -33,6 +33,8 @@ log = logging.getLogger(__name__)
 
 #: PyTorch picks a seed of 64 bits if the program sets none. People choose smaller ones.
 _MAX_USUAL_SEED = 2**32
+#: The seed's name in the job's fingerprint.
+_SEED_NAME = "the seed of torch.manual_seed"
 
 
 @contextmanager
@@ -109,7 +111,16 @@ def connect(
         if is_alone:
             log.warning("no server is named, so this process trains alone, and starts over if it is interrupted")
             address = stack.enter_context(LocalCluster(workers=0)).address
-        server = stack.enter_context(connect_program(address, **_arguments(dense, tables, batches, seed, settings)))
+        arguments = _arguments(dense, tables, batches, seed, settings)
+        try:
+            server = stack.enter_context(connect_program(address, **arguments))
+        except RequestError as error:
+            if _SEED_NAME in str(error):
+                error.args = (
+                    f"{error}. All ranks need the same seed: call torch.manual_seed with a fixed number before you "
+                    "create the model and the data",
+                )
+            raise
         if batches is not None and rank == 0:
             _warn_of_unfinished_schedule(settings, batches.steps_per_epoch)
         # Each step reseeds the generators, so restore their states at the end.
@@ -201,6 +212,6 @@ def _arguments(
         arguments["groups"] = [group, *(settings.get("groups") or ())]
     own = settings.get("fingerprint")
     fingerprint = {} if own is None else dict(own) if isinstance(own, Mapping) else {"": own}
-    fingerprint["the seed of torch.manual_seed"] = seed
+    fingerprint[_SEED_NAME] = seed
     arguments["fingerprint"] = fingerprint if batches is None else fingerprint | batches.fingerprint
     return arguments

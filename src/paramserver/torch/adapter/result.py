@@ -17,7 +17,9 @@ from paramserver.torch.model.embeddings.weights import check_meta_tensors, spars
 from paramserver.torch.model.layers import without_compiler
 from paramserver.torch.model.state import trained_copy
 from paramserver.training.directory.files import PROGRAMS_FOLDER
+from paramserver.training.directory.program_versions import ProgramVersion, latest_version
 from paramserver.wire.errors import ModelError, RequestError
+from paramserver.wire.security.printable import printable
 from paramserver.wire.tensors.embeddings import load_tensors, read_initial_rows_metadata, tensor_names, without_tables
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.overwrites import unchanged
@@ -27,10 +29,23 @@ log = logging.getLogger(__name__)
 
 
 def theta_file(path: Path) -> Path | None:
-    """Return the file with a program's θ, given that file or the run directory of `launch`; None for anything else."""
+    """Return the file with a program's θ, given that file or the run directory of `launch`; None for anything else.
+
+    For a run directory, also log why its result may be poor.
+    """
     if (path / PROGRAMS_FOLDER).is_dir():
+        _warn_of_result(latest_version(path))
         return path / THETA_FILE
     return path if path.suffix == ".safetensors" or path.is_file() else None
+
+
+def _warn_of_result(version: ProgramVersion) -> None:
+    if version.status not in ("", "done"):
+        log.warning(
+            "the run in %s was %s, so this is the model from that point", version.run, printable(version.status)
+        )
+    for warning in version.warnings:
+        log.warning("the run in %s: %s", version.run, printable(warning.text))
 
 
 def load_result(file: Path, model: Any) -> torch.nn.Module:

@@ -172,6 +172,11 @@ def versions_in(run: Path) -> list[ProgramVersion]:
     return sorted(versions, key=lambda version: version.last_run_at, reverse=True)
 
 
+def latest_version(run: Path) -> ProgramVersion:
+    """Return the version whose result is at the top of a run directory."""
+    return ProgramVersion(run, read_text(run / _LATEST_FILE))
+
+
 def delete_old_versions(current: ProgramVersion, code: str) -> None:
     """Delete the versions that have never trained, and all but the last `KEPT_VERSIONS` of the others.
 
@@ -183,8 +188,7 @@ def delete_old_versions(current: ProgramVersion, code: str) -> None:
     done = [version for version in trained if version.status == "done"]
     # A loss that has not fallen is expected of a version that starts from a trained θ.
     sound = [version for version in done if all(warning.topic == "no_gain" for warning in version.warnings)]
-    latest = ProgramVersion(current.run, read_text(current.run / _LATEST_FILE))
-    kept = {current, latest, *(sound or done)[:1], *trained[:KEPT_VERSIONS]}
+    kept = {current, latest_version(current.run), *(sound or done)[:1], *trained[:KEPT_VERSIONS]}
     for version in versions:
         if version in kept or version.id in code:
             continue

@@ -186,7 +186,7 @@ def _announce_new_run(run: Path, changes: Sequence[str]) -> None:
         file = earlier[0].theta_file
         path = json.dumps(file.as_posix(), ensure_ascii=False)
         init = f"safetensors.numpy.load_file({path})" if file.name == THETA_FILE else f"dict(np.load({path}))"
-        advice += f". To start from an earlier θ instead of your init, pass init={init} to ps.connect"
+        advice += f". To start from an earlier θ instead of your init, pass init={init} to connect"
     log.warning("a new run begins, because %s. %s", "; ".join(changes) or "the program imports other files", advice)
 
 
