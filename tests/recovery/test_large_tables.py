@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Generator
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -18,6 +16,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.tensors.embeddings import read_rows
 from tests.support.processes.cluster import Cluster, Control, until
+from tests.support.processes.open_files import has_unnamed_file
 from tests.support.processes.servers import changed_server
 from tests.support.storage.file_size_limit import resource_limit
 
@@ -56,8 +55,7 @@ class Training:
                 self.rows[::10] -= 1
 
     def has_unnamed_file(self, server: Control) -> bool:
-        files = map(os.path.realpath, Path(f"/proc/{server.process.pid}/fd").iterdir())
-        return any(file.startswith(str(self.folder)) and file.endswith("(deleted)") for file in files)
+        return has_unnamed_file(server.process.pid, self.folder)
 
     def begin_download(self) -> Any:
         """Read the first rows of θ, and then train until both servers have saved old rows."""

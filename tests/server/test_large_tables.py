@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import json
 import logging
-import os
 import sys
 import tracemalloc
 from collections.abc import Callable
@@ -25,6 +24,7 @@ from paramserver.system.file_writer import ScratchFile
 from paramserver.system.mapped_files import is_mapped
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.support.processes.cluster import Cluster, until
+from tests.support.processes.open_files import has_unnamed_file
 from tests.support.processes.servers import Servers, changed_server
 from tests.support.storage.small_files import treat_all_as_large
 
@@ -212,11 +212,9 @@ def test_the_table_of_a_program_never_enters_a_readers_memory(
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_an_interrupted_transfer_leaves_no_old_rows_on_a_follower(cluster: Cluster) -> None:
     servers = Servers(cluster, 2, keep=True)
-    descriptors = Path(f"/proc/{servers.controls[1].process.pid}/fd")
 
     def has_old_rows() -> bool:
-        files = [os.path.realpath(each) for each in descriptors.iterdir()]
-        return any(file.startswith(str(cluster.folder)) and file.endswith("(deleted)") for file in files)
+        return has_unnamed_file(servers.controls[1].process.pid, cluster.folder)
 
     stub = servers.coordinator.stub
     transfers: list[tuple[Callable[[], Any], Callable[[Any], bool]]] = [

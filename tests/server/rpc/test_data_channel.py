@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +18,7 @@ from paramserver.wire.transport import shared_memory as sharing
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.tcp import TOKEN_ID_BYTES, connection_id, open_connection
 from tests.support.processes.cluster import Cluster, Control, until
+from tests.support.processes.open_files import open_files
 from tests.support.processes.raw_worker import RawWorker
 from tests.support.processes.servers import start
 from tests.support.storage.file_size_limit import resource_limit
@@ -62,10 +61,7 @@ class DataChannelWorker(RawWorker):
 
 def count_data_channels(control: Control, port: int) -> int:
     """Return how many data channels the server holds open."""
-    folder, found = f"/proc/{control.process.pid}/fd", set()
-    for name in os.listdir(folder):
-        with contextlib.suppress(FileNotFoundError):
-            found.add(os.readlink(f"{folder}/{name}"))
+    found = open_files(control.process.pid)
     lines = [line.split() for line in Path(f"/proc/{control.process.pid}/net/tcp").read_text().splitlines()[1:]]
     own = {f"socket:[{line[9]}]" for line in lines if line[1].endswith(f":{port:04X}") and line[3] != "0A"}
     return sum(each in own for each in found)
