@@ -56,7 +56,7 @@ class User:
         if "workers in a row died" in reason:
             return len(world.scenario.faults) >= 10 or world.scenario.unreliable
         if "nothing of the job is kept" in reason:
-            return not self.oracle.survives and world.leads > 1
+            return not self.oracle.survives and world.has_reconnected
         return "an injected error" in reason
 
     async def live(self) -> None:
