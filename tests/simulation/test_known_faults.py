@@ -23,7 +23,7 @@ from paramserver.worker.exchange.server import Server
 from tests.simulation.disk import Place
 from tests.simulation.focuses import Focus
 from tests.simulation.host import STATE, Host
-from tests.simulation.network import WORK_TAG, Context
+from tests.simulation.network import WORK_TAG, Context, Network
 from tests.simulation.scenario import Fault, Life, Scenario, as_program, draw_job
 from tests.simulation.user import User
 from tests.simulation.world import World
@@ -687,3 +687,23 @@ def test_a_follower_deletes_no_snapshot_if_it_cannot_sync_its_commit() -> None:
         assert await other.watch() == "done"
 
     new_world(2).run(story)
+
+
+def test_the_best_theta_is_requested_without_a_round_trip_for_each_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A lost lease starts the download again, so on a link that often stalls, a long one would hardly ever end."""
+    chunk_bytes, latency_s = 32, 0.001
+    pull_best, pulls = Server.pull_best, list[tuple[float, float]]()
+
+    async def timed(server: Server, assignment: pb.Assignment, out: Any) -> None:
+        began = world.clock.now
+        await pull_best(server, assignment, out)
+        pulls.append((out.nbytes / chunk_bytes, (world.clock.now - began) / latency_s))
+
+    monkeypatch.setattr(Server, "pull_best", timed)
+    monkeypatch.setattr(Network, "latency", lambda _: latency_s)
+    job = draw_job(Random(0), replace(PLAIN, steps=(12,), validates=1.0), 0, 1, "snapshot", 1)
+    world = new_world(1, lives=(Life(job, None, math.inf, False, True),), chunk_bytes=chunk_bytes)
+    world.run()
+    [(chunks, latencies)] = pulls
+    assert chunks > 4
+    assert latencies < 4
