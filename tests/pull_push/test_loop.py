@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import json
 import subprocess
 import sys
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.worker import program_session
 from tests.support.command_line import run_cli
+from tests.support.processes.cluster import DEADLINE_S, until
 from tests.support.workloads.counting import ONE, connect, count, in_thread, total
 
 
@@ -198,6 +202,35 @@ def test_stop_keeps_the_last_push(address: str) -> None:
             if step == 3:
                 server.stop("solved")
         assert (server.reason, server.pull()["w"][0]) == ("solved", 4)
+
+
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_stop_before_the_loop_keeps_a_first_theta_that_is_slow_to_arrive(
+    address: str, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    send_initial = program_session.send_initial
+
+    async def send_late(*arguments: Any, **keywords: Any) -> None:
+        await asyncio.sleep(0.3)
+        await send_initial(*arguments, **keywords)
+
+    monkeypatch.setattr(program_session, "send_initial", send_late)
+    with connect(address, f"slow-{mode}", init={"w": np.full(2, 7.0)}, mode=mode) as server:
+        server.stop()
+        assert server.pull()["w"][0] == 7
+
+
+@pytest.mark.ci
+def test_stop_before_the_loop_waits_for_rank_0_and_says_so(address: str, caplog: pytest.LogCaptureFixture) -> None:
+    def stop(rank: int) -> float:
+        with connect(address, "second-first", init={"w": np.full(2, 7.0 + rank)}, workers=2, rank=rank) as server:
+            server.stop()
+            return float(server.pull()["w"][0])
+
+    early = in_thread(stop, 1)
+    until(lambda: early.done() or "rank 1: waiting for" in caplog.text, "rank 1")
+    assert "rank 0 (not connected)" in caplog.text
+    assert (stop(0), early.result(DEADLINE_S)) == (7, 7)
 
 
 def test_a_push_that_misses_its_round_is_reported(address: str, caplog: pytest.LogCaptureFixture) -> None:

@@ -401,13 +401,17 @@ class Connection:
     def stop(self, reason: str = "") -> None:
         """End the job for all workers, after this worker's last push, and wait until the result is saved.
 
-        `paramserver resume NAME` undoes this.
+        Before the loop, this first waits until the server has the first θ, as `pull` does. That θ is then the result.
+        `paramserver resume NAME` undoes the stop.
 
         Raises:
             JobFailed: if a crash of the server has just undone this worker's last steps. The job is not stopped then.
         """
         self._check_open()
         self._source.wait_until_confirmed()
+        if not self._has_looped:
+            # The first θ travels on a worker's stream, and the call to stop could overtake it.
+            self._source.wait_until_initialised()
         self._stop(reason, leaving_rank=None)
 
     def _stop(self, reason: str, leaving_rank: int | None) -> None:
