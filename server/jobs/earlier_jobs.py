@@ -95,7 +95,8 @@ class EarlierJobs:
         if saved is None or saved.engine is None or saved.engine.phase is Phase.TRAIN:
             return saved
         # The result from before an extension must not pass for the last one.
-        return saved if saved.engine.finished_steps >= record.steps else None
+        is_last = saved.engine.finished_steps >= record.steps and saved.engine.version >= record.updates
+        return saved if is_last else None
 
     async def changes_of(self, job_id: str) -> Changed:
         """Return the values that `set` has given an earlier job, even one that never had parameters."""
@@ -115,7 +116,7 @@ class EarlierJobs:
         local = await self._read_local(job_id)
         results = await asyncio.to_thread(directory.results)
         # A file with a damaged header is listed under its own name, and may belong to any job.
-        unknown = [files[-1] for name, files in results.items() if name == files[-1].name and record.steps]
+        unknown = [files[-1] for name, files in results.items() if name == files[-1].name and record.has_trained]
         if local is None and (files := results.get(job_id, unknown)):
             return f"its last snapshot in {files[-1].parent} is damaged or missing; nothing was deleted. Restore it"
         self._followers.check()
@@ -173,7 +174,8 @@ class EarlierJobs:
         async with self._read_lock:
             saved = await self.last_snapshot(job_id)
         if saved is None:
-            lost = ", and the server no longer has its parameters" if record.steps or end.status == "done" else ""
+            had_result = record.has_trained or end.status == "done"
+            lost = ", and the server no longer has its parameters" if had_result else ""
             if lost and self._directory is None:
                 lost += ", because it runs without --state"
             elif lost and (remains := await self.describe_remains(job_id)):

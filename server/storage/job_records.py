@@ -69,11 +69,18 @@ class JobRecord(BaseModel, frozen=True):
     loss: float | None = None
     is_loss_recent: bool = False
     has_warnings: bool = False
+    #: The warning of a job that has fallen back to version 0 and ended there, because no snapshot of it is kept.
+    fallback_warning: str = ""
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether an earlier job has trained. Outside `sync`, it makes updates before it finishes a step."""
+        return bool(self.steps or self.updates)
 
     @property
     def retention_priority(self) -> int:
         """2 if the job has trained, 1 if it has only started, else 0. A job never evicts a higher-priority job."""
-        if self.steps:
+        if self.has_trained:
             return 2
         return 1 if self.started_at > 0 else 0
 

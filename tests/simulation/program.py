@@ -75,6 +75,9 @@ class Program:
             if any(words in str(error) for words in ("is waiting for its turn", "has continued since")):
                 # The user has continued the job just before this worker could read its result.
                 return
+            if "no longer has its parameters" in str(error) and world.faults.has_hidden_files(calls.read_at):
+                # Readers of an earlier job get an error while its file is missing. The user reads it again later.
+                return
             # A job that was stopped before its first update may have no θ.
             if self._oracle.survives and self._oracle.promised_version and not user.may_fail(str(error)):
                 raise
@@ -127,6 +130,12 @@ class _ObservedCalls(Calls):
     def __init__(self, world: World, oracle: Oracle) -> None:
         super().__init__(world.addresses, math.inf)
         self._world, self._oracle = world, oracle
+        #: When the last read of θ began.
+        self.read_at = math.inf
+
+    def read(self, job: str, selection: pb.Selection) -> tuple[dict[str, Array], int]:
+        self.read_at = self._world.clock.now
+        return super().read(job, selection)
 
     def poll(self, job_id: str, shards: Iterable[int] = ()) -> pb.PollProgramResponse | None:
         asked_at, all_shards = self._world.clock.now, range(self._oracle.shape.shards)

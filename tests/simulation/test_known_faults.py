@@ -9,6 +9,7 @@ import itertools
 import json
 import math
 from collections.abc import Callable, Container
+from contextlib import suppress
 from dataclasses import replace
 from random import Random
 from typing import Any
@@ -17,6 +18,7 @@ import grpc
 import pytest
 
 from paramserver.server.storage.wal_reader import acknowledged, segments
+from paramserver.snapshots.snapshot import parse
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.worker.exchange.server import Server
@@ -707,3 +709,80 @@ def test_the_best_theta_is_requested_without_a_round_trip_for_each_chunk(monkeyp
     [(chunks, latencies)] = pulls
     assert chunks > 4
     assert latencies < 4
+
+
+def world_of_programs(servers: int, ranks: int) -> World:
+    """Return a world whose users run programs in async. Only rank 0 connects, so a step takes `ranks` of its pushes."""
+    focus = replace(PLAIN, shards=(ranks,))
+    jobs = [draw_job(Random(0), focus, 0, number, "snapshot", servers) for number in (1, 2)]
+    programs = [as_program(job, True, Random(0), focus) for job in jobs]
+    world = new_world(servers, lives=tuple(Life(job, None, math.inf, False, True) for job in programs))
+    start = world.workers.start
+    world.workers.start = lambda user, site: None if site else start(user, site)  # type: ignore[method-assign]
+    return world
+
+
+@pytest.mark.parametrize("is_extended", [False, True])
+def test_a_job_with_updates_but_no_finished_step_does_not_go_back_while_its_file_is_missing(is_extended: bool) -> None:
+    async def run_and_stop(user: User, world: World) -> None:
+        before = world.faults.progress["update"]
+        await until(lambda: world.faults.progress["update"] > before)
+        await user.stop()
+        assert await user.watch() == "stopped"
+
+    async def story(world: World) -> None:
+        host = world.hosts[0]
+        archived = {}
+        for turn in range(1 + is_extended):
+            earlier = dict(archived)
+            for user in world.users:
+                await (user.resume(None) if turn else user.submit())
+                await run_and_stop(user, world)
+            archived = {place: inode for place, inode in host.files().items() if place[0].endswith("finished")}
+        user = world.users[0]
+        [(place, inode)] = [
+            (place, inode)
+            for place, inode in archived.items()
+            if place not in earlier and parse(host.disk.content.files[inode]).job_id == user.job_id
+        ]
+        restart(host)
+        host.disk.change_by_hand("unlink", place, inode)
+        for older in earlier.items():
+            if older[0] not in archived:
+                host.disk.change_by_hand("create", *older)
+        await until(lambda: world.coordinator is not None)
+        request = pb.ResumeRequest(job=pb.SubmitRequest(job_id=user.job_id, job_json=user.life.job.to_json()))
+        with suppress(grpc.RpcError):
+            assert not (await user.call("Resume", request))[0].resumed
+        host.disk.change_by_hand("create", place, inode)
+        assert await user.export()
+
+    world_of_programs(1, ranks=3).run(story)
+
+
+@pytest.mark.parametrize("servers", [1, 2])
+def test_a_job_that_fell_back_to_version_0_keeps_its_warning_while_another_job_runs(servers: int) -> None:
+    async def story(world: World) -> None:
+        (user, other), host = world.users, world.hosts[-1]
+        await user.submit()
+        assert await user.watch() == "done"
+        # Keep the job at version 0 after the fallback.
+        start = world.workers.start
+        world.workers.start = lambda *_: None  # type: ignore[method-assign, assignment]
+        for worker in [*world.workers.alive]:
+            world.workers.kill(worker)
+        restart(host)
+        user.oracle.disk_corrupted(0)
+        host.disk.flip(host.snapshots()[-1], Random(0))
+        await asyncio.sleep(5)
+        assert world.coordinator.controller.engine.version == 0
+        await user.stop()
+        await other.submit()
+        await other.stop()
+        world.workers.start = start  # type: ignore[method-assign]
+        assert await user.resume(None)
+        world.workers.start(user, 0)
+        # The oracle requires the warning.
+        assert await user.watch() == "done"
+
+    world_of_programs(servers, ranks=1).run(story)

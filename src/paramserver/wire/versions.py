@@ -30,7 +30,7 @@ MODEL_FORMAT = 4
 
 #: Run directories, state directories and backups, with everything in them: snapshots, logs, and the lists of jobs and
 #: keys. It is separate from `MODEL_FORMAT`, so that saved models outlive changes to the server.
-STATE_FORMAT = 15
+STATE_FORMAT = 16
 
 #: Converted data in the cache: its files, and the interpretation of cells. Entries of another format are not used.
 CACHE_FORMAT = 15
