@@ -76,6 +76,7 @@ OF_MODULES = {
     "metrics": "Mapping[str, Callable[[Any, Any], Any]]",
     "device": "str",
     "amp": "bool",
+    "deterministic": "bool",
 }
 
 KEYWORDS_HEADER = f'''"""The settings of `train` for editors, type checkers and `help(train)`.

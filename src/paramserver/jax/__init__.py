@@ -7,11 +7,13 @@ params, result = train(loss, params, (X, y), epochs=5, workers=4)
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from numbers import Real
 from typing import Any
 
 from paramserver.api.train import train as _train
+from paramserver.system.supervisor import SHARED_GPU
 from paramserver.training.results.result import Result
 from paramserver.training.settings.framework_names import with_canonical_names
 from paramserver.training.settings.given_shards import refuse_shards
@@ -26,6 +28,10 @@ except ImportError:
 
 from paramserver.jax.function import JaxFunction, JaxPredictor, tree_of
 from paramserver.models.array_examples import array_examples
+
+# JAX reads this when it first computes, so a program that imports this module in time leaves room for its workers.
+for _name, _value in SHARED_GPU.items():
+    os.environ.setdefault(_name, _value)
 
 __all__ = ["Model", "train"]
 
@@ -42,6 +48,7 @@ def train(
     validation: Any = None,
     test: Any = None,
     predict: Callable[[Any, Any], Any] | None = None,
+    deterministic: bool = True,
     **settings: Any,
 ) -> tuple[Any, Result]:
     """Train the parameters of a loss function. Return the trained parameters, as the same pytree, and the result.
@@ -72,6 +79,7 @@ def train(
         test: like `validation`, but scored at the end of training.
         predict: a function (params, x) that returns predictions in the same form as the y that `loss` gets. They
             are used for the scores of `validation` and `test`, and for `result.predict`.
+        deterministic: if False, a GPU may use faster algorithms, whose rounding differs from run to run.
         settings: all other arguments of `paramserver.train`. The default optimizer is `adam`. Optimizers have the
             names and defaults of optax, as in `optimizer="adamw", learning_rate=0.001`.
 
@@ -88,7 +96,8 @@ def train(
         name: each if each is None or isinstance(each, Real) else array_examples(each, names=examples.names)
         for name, each in {"validation": validation, "test": test}.items()
     }
-    model = JaxFunction(loss, params) if predict is None else JaxPredictor(predict, loss, params)
+    arguments = loss, params, deterministic
+    model = JaxFunction(*arguments) if predict is None else JaxPredictor(predict, *arguments)
     private = PrivateCall(settings, jax.tree_util.tree_leaves(params))
     result = _train(model, examples, **others, **settings)
     trained = tree_of(params, result.theta)

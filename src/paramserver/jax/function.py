@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import jax
@@ -24,6 +25,7 @@ from paramserver.models.framework_model import (
 )
 from paramserver.models.model import Params
 from paramserver.models.scores import Scores, with_denominator
+from paramserver.system.cores import local_rank
 from paramserver.wire.errors import ModelError
 
 
@@ -34,10 +36,19 @@ class JaxFunction(FrameworkModel):
         loss: a function (params, x, y), or (params, x, y, key) with a random key, that returns the mean loss,
             or a dict with "loss" and "denominator".
         params: a pytree of float arrays of any shapes. The loss function gets a tree with the same shapes.
+        deterministic: if False, a GPU may use faster algorithms, whose rounding differs from run to run.
     """
 
-    def __init__(self, loss: Callable[..., Any], params: Any) -> None:
+    # These defaults also serve stored models that lack the attributes.
+    _is_deterministic = True
+    #: The `jax_default_matmul_precision` of the process that has sent this model.
+    _precision: str | None = None
+    #: The loss without its gradient, compiled like `_compiled`.
+    _compiled_loss: Callable[..., Any] | None = None
+
+    def __init__(self, loss: Callable[..., Any], params: Any, deterministic: bool = True) -> None:
         self._loss = loss
+        self._is_deterministic = deterministic
         self._tree = jax.tree.map(np.asarray, params)
         self._takes_key = _accepts_key(loss)
         #: Compiled in each process when it is first needed.
@@ -46,7 +57,13 @@ class JaxFunction(FrameworkModel):
         self._denominator: float | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        return self.__dict__ | {"_compiled": None, "_denominator": None, "_has_x64": jax.config.jax_enable_x64}
+        return self.__dict__ | {
+            "_compiled": None,
+            "_compiled_loss": None,
+            "_denominator": None,
+            "_has_x64": jax.config.jax_enable_x64,
+            "_precision": self._precision or jax.config.jax_default_matmul_precision,
+        }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         # Restore the flag explicitly: other processes do not inherit a value that the program has set in Python.
@@ -64,12 +81,29 @@ class JaxFunction(FrameworkModel):
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss of a batch and its gradient; both are 0 if the denominator is 0."""
         if self._compiled is None:
-            self._compiled = jax.jit(jax.value_and_grad(self._split_loss, has_aux=True))
-        (loss, denominator), gradient = self._compiled(tree_of(self._tree, params), *self._arguments(batch))
+            self._compiled = self._compile(jax.value_and_grad(self._split_loss, has_aux=True))
+        with self._on_device():
+            (loss, denominator), gradient = self._compiled(tree_of(self._tree, params), *self._arguments(batch))
         self._denominator = None if denominator is None else checked_denominator(denominator)
         if self._denominator == 0:
             return 0.0, {name: np.zeros_like(values) for name, values in params.items()}
         return float(loss), arrays_of(gradient)
+
+    def _compile(self, function: Callable[..., Any]) -> Any:
+        # Unlike `XLA_FLAGS`, this works after JAX has started. It also stops XLA from choosing kernels by timing them.
+        if self._is_deterministic and jax.default_backend() == "gpu":
+            return jax.jit(function, compiler_options={"xla_gpu_deterministic_ops": True})
+        return jax.jit(function)
+
+    @contextmanager
+    def _on_device(self) -> Iterator[None]:
+        """Compute with the sender's precision. Unless the program has chosen one, the GPUs go to processes in turn."""
+        devices = jax.local_devices()
+        with (
+            jax.default_device(jax.config.jax_default_device or devices[local_rank() % len(devices)]),
+            jax.default_matmul_precision(self._precision or jax.config.jax_default_matmul_precision),
+        ):
+            yield
 
     def sample(self) -> Sample:
         """Return a sample of JAX's arithmetic on this machine."""
@@ -78,7 +112,8 @@ class JaxFunction(FrameworkModel):
             scores = x @ w
             return jax.numpy.column_stack([scores, jax.nn.log_softmax(scores), jax.numpy.tanh(scores), x.sum(1)])
 
-        values = jax.jit(compute)(*(each.astype(np.float32) for each in sample_inputs()))
+        with self._on_device():
+            values = self._compile(compute)(*(each.astype(np.float32) for each in sample_inputs()))
         return Sample(f"jax {jax.__version__} on {values.device.device_kind}", np.asarray(values))
 
     def last_denominator(self) -> tuple[float | None, str]:
@@ -102,10 +137,13 @@ class JaxFunction(FrameworkModel):
     def evaluate(self, params: Params, batch: Batch) -> tuple[float, Scores]:
         """Return the loss of a batch, block by block; there is no score without a function that predicts."""
         tree = tree_of(self._tree, params)
+        if self._compiled_loss is None:
+            self._compiled_loss = self._compile(self._split_loss)
         losses = []
         sizes = []
         for part in blocks_of(batch):
-            loss, denominator = self._split_loss(tree, *self._arguments(part))
+            with self._on_device():
+                loss, denominator = self._compiled_loss(tree, *self._arguments(part))
             if size := part.n if denominator is None else checked_denominator(denominator):
                 losses.append(float(loss))
                 sizes.append(size)
@@ -136,7 +174,9 @@ class JaxPredictor(JaxFunction):
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return what the user's function predicts."""
         tree = tree_of(self._tree, params)
-        return np.concatenate([np.asarray(self._predict(tree, self._arguments(part)[0])) for part in blocks_of(batch)])
+        with self._on_device():
+            blocks = [np.asarray(self._predict(tree, self._arguments(part)[0])) for part in blocks_of(batch)]
+        return np.concatenate(blocks)
 
     def evaluate(self, params: Params, batch: Batch) -> tuple[float, Scores]:
         """Return the loss and the scores of a batch, block by block."""

@@ -25,6 +25,9 @@ ONE_THREAD = dict.fromkeys(
     ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS", "VECLIB_MAXIMUM_THREADS"), "1"
 )
 
+#: Lets several processes use one GPU. By default, JAX takes three quarters of its memory at once.
+SHARED_GPU = {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
+
 #: Makes small gRPC messages faster. A gRPC version without this switch logs a warning.
 _GRPC_ENVIRONMENT = {"GRPC_EXPERIMENTS": "-event_engine_client"}
 
@@ -42,7 +45,7 @@ MAX_BACKOFF_S = 0.5
 
 def child_environment(added: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a new process."""
-    return {**NO_TCACHE_ENVIRONMENT, **os.environ, **ONE_THREAD, **added, "PYTHONUNBUFFERED": "1"}
+    return {**NO_TCACHE_ENVIRONMENT, **SHARED_GPU, **os.environ, **ONE_THREAD, **added, "PYTHONUNBUFFERED": "1"}
 
 
 class Supervised(ABC):

@@ -54,13 +54,14 @@ def train_module(
             "loss=None if the module returns its own"
         )
     loss, device, amp, metrics = (settings.pop(key, None) for key in ("loss", "device", "amp", "metrics"))
+    deterministic = bool(settings.pop("deterministic", True))
     check_module(module, loss)
     reads_table = _reads_table(data, settings)
     settings = _with_optimizer_name(with_canonical_names(settings, reads_table))
     if any(parameter.dtype == torch.float64 for parameter in module.parameters()):
         settings.setdefault("dtype", "float64")
     check_separate(settings.get("privacy"), data, validation=validation, test=test)
-    model = TorchModule(module, loss, device or "", bool(amp), metrics)
+    model = TorchModule(module, loss, str(device or ""), bool(amp), metrics, deterministic)
     private = PrivateCall(settings, trainable(module))
     others = {"validation": validation, "test": test}
     if not reads_table:

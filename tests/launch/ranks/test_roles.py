@@ -34,6 +34,11 @@ def test_a_machine_has_one_worker_with_as_many_processes_as_shards_can_use(
     assert {rank: plan.processes for rank, plan in plans.items()} == processes
 
 
+def test_a_gpu_limits_only_the_processes_of_a_model_that_can_use_it() -> None:
+    members = [Member(rank=0, machine="a", capacity=1, cpu_capacity=16)]
+    assert [plan_workers(members, 8, may_use_gpus)[0].processes for may_use_gpus in (True, False)] == [1, 8]
+
+
 def test_a_given_number_of_processes_counts_for_each_rank() -> None:
     members = [member.model_copy(update={"processes": 3}) for member in on("aab")]
     plans = plan_workers([*members, Member(rank=3, machine="c", capacity=5)], None)

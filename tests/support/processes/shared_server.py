@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterator
 from contextlib import suppress
+from typing import Any
 
 import pytest
 
@@ -26,3 +28,12 @@ def address(shared_address: str) -> Iterator[str]:
     yield shared_address
     with ps.Client(shared_address) as client, suppress(NotReady):
         client.stop()
+
+
+@pytest.fixture
+def job(address: str) -> Iterator[dict[str, Any]]:
+    """The arguments of `paramserver.torch.connect` for a new job whose only rank is the test itself."""
+    torch = pytest.importorskip("torch")
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        yield {"address": address, "name": f"job-{uuid.uuid4().hex[:8]}", "rank": 0, "workers": 1}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 
 import numpy as np
 import pytest
@@ -15,8 +14,8 @@ pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 import torch
 
 import paramserver as ps
-from paramserver.torch.model import module as torch_module
-from paramserver.torch.model.arithmetic import enable_determinism, sample
+from paramserver.torch.model.arithmetic import sample
+from paramserver.torch.model.determinism import deterministic_on
 from paramserver.worker.arithmetic import describe_platform
 
 CPU = torch.device("cpu")
@@ -28,17 +27,6 @@ from paramserver.torch.model.arithmetic import sample
 from paramserver.worker.arithmetic import describe_platform
 print(describe_platform().arithmetic, describe_platform(sample(torch.device("cpu"))).arithmetic)
 """
-
-
-@pytest.fixture
-def _restored_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    # Setting it first makes the fixture remove it afterwards.
-    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", "")
-    monkeypatch.delenv("CUBLAS_WORKSPACE_CONFIG")
-    monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
-    yield
-    torch.use_deterministic_algorithms(False)
-    torch.utils.deterministic.fill_uninitialized_memory = True
 
 
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="needs a processor with AVX2")
@@ -68,18 +56,46 @@ def test_a_result_names_the_framework() -> None:
     assert [f"torch {torch.__version__} on " in each for each in result.platforms] == [True]
 
 
-@pytest.mark.usefixtures("_restored_settings")
-def test_only_a_gpu_changes_the_settings_of_pytorch() -> None:
-    enable_determinism(CPU)
-    assert not torch.are_deterministic_algorithms_enabled()
-    enable_determinism(torch.device("cuda"))
-    assert torch.are_deterministic_algorithms_enabled()
-    assert torch.is_deterministic_algorithms_warn_only_enabled()
-    assert (torch.backends.cudnn.benchmark, os.environ["CUBLAS_WORKSPACE_CONFIG"]) == (False, ":4096:8")
+@pytest.mark.parametrize("mode", [0, 2])
+def test_only_a_gpu_changes_the_settings_of_pytorch_and_the_strict_mode_stays(
+    monkeypatch: pytest.MonkeyPatch, mode: int
+) -> None:
+    monkeypatch.setattr(os, "environ", {**os.environ})
+    torch.set_deterministic_debug_mode(mode)
+    try:
+        with deterministic_on(CPU):
+            assert torch.get_deterministic_debug_mode() == mode
+        with deterministic_on(CPU, torch.device("cuda")):
+            assert torch.get_deterministic_debug_mode() == max(mode, 1)
+        assert torch.get_deterministic_debug_mode() == mode
+    finally:
+        torch.use_deterministic_algorithms(False)
 
 
-def test_a_module_requests_determinism(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[object] = []
-    monkeypatch.setattr(torch_module, "enable_determinism", asked.append)
-    ps.train(torch.nn.Linear(3, 1), (X, Y), loss=torch.nn.MSELoss(), steps=2, workers=0)
-    assert asked[:1] == [CPU]
+PRINT_PRECISION = """
+import torch, paramserver as ps
+
+def loss(output, y):
+    backends = torch.backends.cuda.matmul, torch.backends.cudnn.conv
+    return output.mean() * sum(2**place * (each.fp32_precision == "tf32") for place, each in enumerate(backends))
+
+{}
+module = torch.nn.Linear(1, 1)
+before = module.bias.item()
+ps.train(module, (torch.zeros(4, 1), torch.zeros(4)), loss=loss, steps=1, optimizer="sgd", lr=1, workers=1)
+print(round(before - module.bias.item()))
+"""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("choice", "expected"),
+    [
+        ("torch.set_float32_matmul_precision('high'); torch.backends.cudnn.allow_tf32 = False", 1),
+        ("torch.backends.cuda.matmul.fp32_precision = 'tf32'", 3),
+        ("torch.backends.cudnn.conv.fp32_precision = 'ieee'", 0),
+    ],
+)
+def test_workers_use_tf32_where_the_program_has_allowed_it(choice: str, expected: int) -> None:
+    said = subprocess.run([sys.executable, "-c", PRINT_PRECISION.format(choice)], capture_output=True, check=True)
+    assert int(said.stdout) == expected

@@ -24,6 +24,7 @@ from paramserver.system.cores import (
     gpu_devices,
     listed_gpus,
     reachable_cores,
+    usable_cores,
 )
 from paramserver.system.linux.namespaces import boot_id, namespace
 from paramserver.system.new_files import atomically
@@ -63,6 +64,7 @@ def describe(rank: int, processes: int = 0, folder: Path | None = None, launch_i
         cores=tuple(bound_cores()),
         gpus=gpus,
         capacity=automatic_processes(),
+        cpu_capacity=usable_cores(),
         processes=processes,
         disk=ensure_disk_id(folder) if folder else "",
     )

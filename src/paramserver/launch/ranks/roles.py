@@ -32,6 +32,8 @@ class Member(BaseModel, frozen=True):
     gpus: tuple[str, ...] = ()
     #: The number of computing processes that the rank wants if it is the only rank of its machine.
     capacity: int = 1
+    #: The same for a model that cannot use a GPU.
+    cpu_capacity: int = 1
     #: The number of computing processes that the user has requested; 0 for automatic.
     processes: int = 0
     #: Equal for ranks that see the same run directory.
@@ -76,7 +78,7 @@ class Role(BaseModel, frozen=True):
     failure: str = ""
 
 
-def plan_workers(members: Iterable[Member], shards: int | None) -> dict[int, WorkerPlan]:
+def plan_workers(members: Iterable[Member], shards: int | None, may_use_gpus: bool = True) -> dict[int, WorkerPlan]:
     """Return one worker for each container, keyed by the rank that runs it.
 
     Unless a rank names a number, it adds one computing process, or its capacity if it is alone on its machine. All
@@ -87,10 +89,12 @@ def plan_workers(members: Iterable[Member], shards: int | None) -> dict[int, Wor
     for member in sorted(members, key=lambda each: each.rank):
         groups.setdefault((member.machine, member.container), []).append(member)
         ranks[member.machine] += 1
-    wanted = [
-        sum(member.processes or (member.capacity if ranks[member.machine] == 1 else 1) for member in group)
-        for group in groups.values()
-    ]
+
+    def processes_of(member: Member) -> int:
+        capacity = member.capacity if may_use_gpus else member.cpu_capacity
+        return member.processes or (capacity if ranks[member.machine] == 1 else 1)
+
+    wanted = [sum(map(processes_of, group)) for group in groups.values()]
     return {
         # Run the worker on the last rank, so that the worker and its loaded data can outlive rank 0.
         group[-1].rank: WorkerPlan(

@@ -40,6 +40,8 @@ class Roster:
         #: The rank and the state directory of each follower, by partition.
         self._followers: dict[int, tuple[int, str]] = {}
         self._shards: int | None = None
+        #: Whether the job's model can compute on a GPU. Set this before `open`.
+        self.may_use_gpus = True
         #: The planned workers by rank; None if the plan has to be computed again.
         self._workers: dict[int, WorkerPlan] | None = None
         #: When each rank last reported, or -∞ if it was told that the run is over.
@@ -78,7 +80,8 @@ class Roster:
 
     def _planned(self) -> dict[int, WorkerPlan]:
         if self._workers is None:
-            self._workers = plan_workers((member for member, _ in self._reports.values()), self._shards)
+            members = (member for member, _ in self._reports.values())
+            self._workers = plan_workers(members, self._shards, self.may_use_gpus)
         return self._workers
 
     def begin(self, check: Callable[[], None], timeout_s: float = math.inf) -> None:

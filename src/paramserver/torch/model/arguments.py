@@ -31,6 +31,7 @@ class Model(TorchModule):
             tensor; None if the module returns its own loss.
         device: such as "cuda:1"; by default a GPU if there is one.
         amp: whether to compute in bfloat16 where PyTorch considers it safe, as `torch.autocast` does.
+        deterministic: if False, a GPU may use faster algorithms, whose rounding differs from run to run.
 
     Raises:
         ModelError: if `build` is a module, or the module has a tensor on the meta device that is not a sparse weight.
@@ -42,6 +43,7 @@ class Model(TorchModule):
         loss: Callable[[Any, Any], Any] | None,
         device: str = "",
         amp: bool = False,
+        deterministic: bool = True,
     ) -> None:
         if isinstance(build, torch.nn.Module):
             raise ModelError(
@@ -50,7 +52,7 @@ class Model(TorchModule):
             )
         with seeded(0):
             module = build()
-        super().__init__(module, loss, device=device, amp=amp)
+        super().__init__(module, loss, device=device, amp=amp, deterministic=deterministic)
 
 
 def trainable(module: torch.nn.Module) -> Iterator[Any]:

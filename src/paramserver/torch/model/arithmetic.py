@@ -1,30 +1,47 @@
-"""Makes PyTorch bitwise reproducible, and samples its floating-point behaviour."""
+"""PyTorch's floating-point behaviour: the precision that a program has chosen, and a sample of the results."""
 
 from __future__ import annotations
 
-import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import torch
 
 from paramserver.models.arithmetic_sample import Sample, sample_inputs
 
+#: The value of `torch.set_float32_matmul_precision`, and whether cuDNN may round to TF32.
+Precision = tuple[str, bool]
 
-def enable_determinism(device: torch.device) -> None:
-    """Make this process use deterministic algorithms if the device is a GPU. On a CPU, they are the default.
 
-    An operation without such an algorithm still runs, and PyTorch warns about it. Source: PyTorch's note
-    "Reproducibility".
-    """
-    if device.type == "cpu":
+def current_precision() -> Precision:
+    """Return this process's settings for float32, which a new process does not inherit."""
+    # PyTorch has two interfaces for them. The older one raises an error once a program has used the newer one.
+    try:
+        matmul = torch.get_float32_matmul_precision()
+    except RuntimeError:
+        matmul = "high" if torch.backends.cuda.matmul.fp32_precision == "tf32" else "highest"
+    try:
+        return matmul, torch.backends.cudnn.allow_tf32
+    except RuntimeError:
+        return matmul, torch.backends.cudnn.conv.fp32_precision == "tf32"
+
+
+@contextmanager
+def using_precision(precision: Precision | None) -> Iterator[None]:
+    """Compute with this precision in the block. None keeps the process's own."""
+    if precision is None or precision == (before := current_precision()):
+        yield
         return
-    # cuBLAS reads this when it is first used.
-    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-    if not torch.are_deterministic_algorithms_enabled():
-        torch.use_deterministic_algorithms(True, warn_only=True)
-        # Do not fill new memory: filling is slow, and matters only to code that reads memory before writing it.
-        torch.utils.deterministic.fill_uninitialized_memory = False
-    # Stop cuDNN from choosing its algorithms by timing them, which is not reproducible.
-    torch.backends.cudnn.benchmark = False
+    _set_precision(precision)
+    try:
+        yield
+    finally:
+        _set_precision(before)
+
+
+def _set_precision(precision: Precision) -> None:
+    matmul, torch.backends.cudnn.allow_tf32 = precision
+    torch.set_float32_matmul_precision(matmul)
 
 
 def sample(device: torch.device) -> Sample:

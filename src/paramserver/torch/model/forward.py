@@ -27,12 +27,12 @@ class Forward:
     parameters, it gets the whole pair or dict as one input.
     """
 
-    def __init__(self, module: torch.nn.Module, device_type: str) -> None:
+    def __init__(self, module: torch.nn.Module, device: torch.device) -> None:
         self._module = module
         plain = without_compiler(module)
         #: This forward pass without `torch.compile`, for passes that would make it compile again.
-        self.uncompiled: Forward = self if plain is module else Forward(plain, device_type)
-        self.device_type = device_type
+        self.uncompiled: Forward = self if plain is module else Forward(plain, device)
+        self.device = device
         try:
             parameters = [*inspect.signature(plain.forward).parameters.values()]
         except ValueError:

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from paramserver.system.cores import local_rank
+from paramserver.wire.errors import RequestError
 
 #: A buffer of batch normalisation that only counts the steps.
 STEP_COUNTER_NAME = "num_batches_tracked"
@@ -51,6 +52,22 @@ def _normalise_single(part: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -
     if part.training and any(values.numel() == values.shape[1] for values in inputs[:1]):
         # The next step restores the training mode.
         part.eval()
+
+
+def checked_device(device: Any) -> torch.device:
+    """Return a device with its index, as its tensors report it.
+
+    Raises:
+        RequestError: if this process cannot compute there.
+    """
+    try:
+        empty = torch.empty(0, device=device)
+    except (AssertionError, ImportError, RuntimeError, TypeError) as error:
+        reason = str(error).partition("\n")[0]
+        raise RequestError(f"device is {device!r}, which PyTorch cannot use here: {reason:.200}") from None
+    if empty.is_meta:
+        raise RequestError("device is 'meta', which has no values: name the device that computes, such as 'cuda'")
+    return empty.device
 
 
 def device_for(requested: str) -> str:

@@ -24,12 +24,19 @@ from paramserver.models.examples import tree_map
 from paramserver.models.framework_model import FrameworkModel, PreparedBatch, blocks_of
 from paramserver.models.model import Params
 from paramserver.models.scores import Scores
-from paramserver.torch.model.arithmetic import enable_determinism, sample
+from paramserver.torch.model.arithmetic import Precision, current_precision, sample, using_precision
+from paramserver.torch.model.determinism import deterministic_on
 from paramserver.torch.model.embeddings.export import with_whole_weights
 from paramserver.torch.model.embeddings.stand_in import check_not_loaded
 from paramserver.torch.model.embeddings.weights import check_meta_tensors, copy_without_rows, sparse_weights
 from paramserver.torch.model.examples import TorchExamples, examples_of, inputs_of
-from paramserver.torch.model.layers import device_for, evaluation_note, parts_in_evaluation, without_compiler
+from paramserver.torch.model.layers import (
+    checked_device,
+    device_for,
+    evaluation_note,
+    parts_in_evaluation,
+    without_compiler,
+)
 from paramserver.torch.model.loss_names import describe_loss
 from paramserver.torch.model.objective import Objective, as_numpy, output_tensor
 from paramserver.torch.model.outputs import THRESHOLDS, probabilities_of
@@ -58,11 +65,17 @@ class TorchModule(FrameworkModel):
         device: such as "cuda:1"; by default a GPU, if there is one.
         amp: compute in bfloat16 where PyTorch considers it safe.
         metrics: named functions that score validation and test data, given all outputs and all targets.
+        deterministic: whether a GPU uses only algorithms that give the same bits every time.
 
     Raises:
         ModelError: if the module has a tensor without values that is not an embedding table, or its `state_dict`
             renames a parameter.
     """
+
+    # These defaults also serve stored models that lack the attributes.
+    _is_deterministic = True
+    #: The precision of the process that has sent this model; None in that process.
+    _precision: Precision | None = None
 
     def __init__(
         self,
@@ -71,6 +84,7 @@ class TorchModule(FrameworkModel):
         device: str = "",
         amp: bool = False,
         metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None,
+        deterministic: bool = True,
     ) -> None:
         check_not_loaded(without_compiler(module))
         check_meta_tensors(without_compiler(module))
@@ -78,6 +92,7 @@ class TorchModule(FrameworkModel):
         self._module = module
         self._objective = Objective(loss, amp, metrics)
         self._device = device
+        self._is_deterministic = deterministic
         #: Parts that stay in evaluation mode while the module trains, such as frozen batch normalisations.
         self._frozen_parts = parts_in_evaluation(without_compiler(module))
         #: The module on its device, with its tensors of θ; None until it is first used in this process.
@@ -105,6 +120,7 @@ class TorchModule(FrameworkModel):
             "_steps": {},
             "_denominator": (None, ""),
             "_default_dtype": torch.get_default_dtype(),
+            "_precision": self._precision or current_precision(),
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -181,7 +197,7 @@ class TorchModule(FrameworkModel):
         # Clone the inputs, because some modules modify them in place.
         input_copies = tree_map(torch.clone, inputs)
         placed.train()
-        with seeded(batch.seed), self._objective.autocast(placed.forward):
+        with self._repeatable(batch.seed), self._objective.autocast(placed.forward):
             keys = placed.embeddings.training_keys(lambda: placed.forward.uncompiled(input_copies))
         self._steps[batch.place[:2]] = PreparedBatch(batch, [(inputs, target)], keys)
         return keys
@@ -254,7 +270,7 @@ class TorchModule(FrameworkModel):
 
         with seeded(0):
             untouched = random.random(), np.random.random()
-        with seeded(0):
+        with self._repeatable(0):
             gradients = stacked_gradients(placed.plain, placed.tensors, loss, examples)
             if (random.random(), np.random.random()) != untouched:
                 # The examples have shared random numbers, so their gradients would depend on the rest of the block.
@@ -280,7 +296,7 @@ class TorchModule(FrameworkModel):
         placed = self._with_parameters(params)
         placed.module.eval()
         # A worker has not pulled the rows of this batch, and made-up rows serve the check just as well.
-        with seeded(batch.seed), placed.embeddings.with_made_up_rows():
+        with self._repeatable(batch.seed), placed.embeddings.with_made_up_rows():
             if isinstance(batch.examples, TorchExamples):
                 inputs, target = self._objective.split(placed.moved(batch.examples.read_each_seeded(batch.x)))
             else:
@@ -300,7 +316,8 @@ class TorchModule(FrameworkModel):
         placed.train()
         placed.module.zero_grad(set_to_none=True)
         check = nullcontext() if self._is_checked else placed.checking()
-        with seeded(batch.seed), check, placed.embeddings.with_rows({} if step is None else step.keys, params) as rows:
+        keys = {} if step is None else step.keys
+        with self._repeatable(batch.seed), check, placed.embeddings.with_rows(keys, params) as rows:
             inputs, target = self._inputs(placed, batch) if step is None else step.parts[0]
             loss, self._denominator = self._objective.backward(placed.forward, inputs, target, batch.n)
             if self._denominator[0] == 0:
@@ -348,7 +365,7 @@ class TorchModule(FrameworkModel):
                 # Clone the examples, because some modules modify them in place.
                 self._objective.compute(placed.forward.uncompiled, *tree_map(torch.clone, part))
 
-        with seeded(batch.seed):
+        with self._repeatable(batch.seed):
             return PreparedBatch(batch, parts, placed.embeddings.keys(compute))
 
     def evaluate_prepared(self, params: Params, prepared: PreparedBatch) -> tuple[float, Scores]:
@@ -359,7 +376,7 @@ class TorchModule(FrameworkModel):
             (block.n, partial(prepared.parts.__getitem__, number))
             for number, block in enumerate(blocks_of(prepared.batch))
         ]
-        with seeded(prepared.batch.seed), placed.embeddings.with_rows(prepared.keys, params):
+        with self._repeatable(prepared.batch.seed), placed.embeddings.with_rows(prepared.keys, params):
             return self._objective.evaluate(placed.forward, blocks)
 
     def has_custom_scores(self) -> bool:
@@ -433,7 +450,25 @@ class TorchModule(FrameworkModel):
 
     def sample(self) -> Sample:
         """Return a sample of PyTorch's arithmetic on this model's device."""
-        return sample(torch.device(device_for(self._device)))
+        device = checked_device(device_for(self._device))
+        with self._arithmetic(device):
+            return sample(device)
+
+    @contextmanager
+    def _repeatable(self, seed: int) -> Iterator[None]:
+        """Make a pass of the module give the same bits in every process, and restore PyTorch's settings after it."""
+        with self._arithmetic(self._on_device().device), seeded(seed):
+            yield
+
+    @contextmanager
+    def _arithmetic(self, device: torch.device) -> Iterator[None]:
+        with (
+            using_precision(self._precision),
+            deterministic_on(device) if self._is_deterministic else nullcontext(),
+            # In the module's own code, "cuda" must mean this process's GPU. Each thread has its own current device.
+            torch.cuda.device(device) if device.type == "cuda" else nullcontext(),
+        ):
+            yield
 
     @contextmanager
     def _evaluating(self, params: Params, seed: int) -> Iterator[OnDevice]:
@@ -441,7 +476,7 @@ class TorchModule(FrameworkModel):
         with self._lock:
             placed = self._with_parameters(params)
             placed.module.eval()
-            with seeded(seed), placed.embeddings.with_tables(params):
+            with self._repeatable(seed), placed.embeddings.with_tables(params):
                 yield placed
 
     def _with_parameters(self, params: Mapping[str, Any]) -> OnDevice:
@@ -455,9 +490,7 @@ class TorchModule(FrameworkModel):
             torch.set_num_threads(1)
         if self._placed is None:
             # Not a copy: the loss may use the module too, for example for a penalty.
-            device = device_for(self._device)
-            enable_determinism(torch.device(device))
-            self._placed = OnDevice(self._module, self._frozen_parts, device)
+            self._placed = OnDevice(self._module, self._frozen_parts, device_for(self._device))
         return self._placed
 
     def _inputs(self, placed: OnDevice, batch: Batch) -> tuple[Any, Any]:

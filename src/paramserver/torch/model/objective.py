@@ -18,6 +18,7 @@ from paramserver.torch.model.broadcasting import RefusingBroadcast
 from paramserver.torch.model.cross_entropy import UNEVEN, backward_is_uneven
 from paramserver.torch.model.examples import split
 from paramserver.torch.model.forward import Forward
+from paramserver.torch.model.loss_constants import MovingConstants
 from paramserver.torch.model.outputs import (
     THRESHOLDS,
     OutputKind,
@@ -86,7 +87,7 @@ class Objective:
 
     def autocast(self, forward: Forward) -> torch.autocast:
         """Return the context for a forward pass."""
-        return torch.autocast(forward.device_type, torch.bfloat16, enabled=self.amp)
+        return torch.autocast(forward.device.type, torch.bfloat16, enabled=self.amp)
 
     def compute(self, forward: Forward, inputs: Any, target: Any) -> Computed:
         """Call the module and the loss.
@@ -102,7 +103,7 @@ class Objective:
                 if not self._are_shapes_checked and tensor.requires_grad and len(target) > 1:
                     self._are_shapes_checked = True
                     check = RefusingBroadcast(len(target)) if tensor.shape == (*target.shape, 1) else check
-            with check:
+            with check, nullcontext() if forward.device.type == "cpu" else MovingConstants(forward.device):
                 loss, stated = split_loss(output if self.loss is None else self.loss(output, target))
         loss = _loss_from_module(loss) if self.loss is None else loss
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:

@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 
 from paramserver.models.loading.session_objects import on_disk
 from paramserver.torch.model.embeddings.passes import SparseEmbeddings
-from paramserver.torch.model.embeddings.weights import replaced, sparse_weights
+from paramserver.torch.model.embeddings.weights import move_without, sparse_weights
 from paramserver.torch.model.forward import Forward, Mover
-from paramserver.torch.model.layers import STEP_COUNTER_NAME, allow_single_rows, without_compiler
+from paramserver.torch.model.layers import STEP_COUNTER_NAME, allow_single_rows, checked_device, without_compiler
 from paramserver.torch.model.state import assign
 from paramserver.wire.errors import ModelError
 
@@ -31,9 +31,10 @@ class OnDevice:
         self._frozen_parts = [parts[name] for name in frozen_parts]
         self._modes = [(part, part.training) for part in parts.values()]
         weights = sparse_weights(self.plain)
-        self.embeddings = SparseEmbeddings(weights, torch.device(device))
+        self.device = checked_device(device)
+        self.embeddings = SparseEmbeddings(weights, self.device)
         others = self._other_tensors()
-        self._device = next(iter(others.values()), torch.empty(0)).device
+        self._first_device = next(iter(others.values()), torch.empty(0)).device
         # Training never writes to frozen parameters.
         frozen = {name for name, parameter in self.plain.named_parameters() if not parameter.requires_grad}
         #: The initial parameters and buffers, except sparse weights.
@@ -41,12 +42,12 @@ class OnDevice:
             name: tensor.detach() if name in frozen else _copy_of(tensor.detach()) for name, tensor in others.items()
         }
         self.module = module
-        self._move(device)
+        move_without(module, weights, self.device)
         self._hooks = allow_single_rows(self.plain)
         tensors = theta_tensors(self.plain, frozen_parts)
         #: The tensors of θ by name, except sparse weights.
         self.tensors = {name: tensor for name, tensor in tensors.items() if name not in weights}
-        self.forward = Forward(module, torch.device(device).type)
+        self.forward = Forward(module, self.device)
         self.moved = Mover(torch.empty(0, dtype=next(iter(tensors.values())).dtype, device=device))
 
     def _other_tensors(self) -> dict[str, torch.Tensor]:
@@ -54,17 +55,12 @@ class OnDevice:
         tensors = (*self.plain.named_parameters(), *self.plain.named_buffers())
         return {name: tensor for name, tensor in tensors if name not in self.embeddings.weights}
 
-    def _move(self, device: str | torch.device) -> None:
-        weights = self.embeddings.weights
-        with replaced(weights, dict.fromkeys(weights)):
-            self.module.to(device)
-
     def release(self) -> None:
         """Restore the module's device, tensors and modes, and remove the hooks."""
         for hook in self._hooks:
             hook.remove()
         self.module.zero_grad(set_to_none=True)
-        self._move(self._device)
+        move_without(self.module, self.embeddings.weights, self._first_device)
         for name, tensor in self._other_tensors().items():
             assign(tensor, self.initial[name])
         for part, mode in self._modes:

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from paramserver.models.embeddings import with_stored_tables
 from paramserver.models.model import Params
 from paramserver.system.mapped_files import BLOCK_BYTES, row_blocks
+from paramserver.torch.model.embeddings.main_memory import connect_to_device
 from paramserver.torch.model.embeddings.passes import read_rows
 from paramserver.torch.model.embeddings.stand_in import StandIn
 from paramserver.torch.model.embeddings.weights import SparseWeight, copy_without_rows, sparse_weights
@@ -99,6 +100,7 @@ def trained_copy(
             # Make it a plain attribute, so that `to(device)`, `parameters` and `state_dict` still work.
             del layer.weight
             layer.weight = stand_in
+            connect_to_device(layer, _device(module))
     return trained
 
 

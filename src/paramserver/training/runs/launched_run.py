@@ -11,6 +11,7 @@ from paramserver.client.progress.terminal import Progress
 from paramserver.client.project import with_project
 from paramserver.launch.local.processes import START_TIMEOUT_S
 from paramserver.launch.ranks.rank import SERVERS_FOLDER
+from paramserver.models.built_in import BUILT_IN
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.snapshots.repartition import check_partitionable, with_partitions
@@ -76,6 +77,7 @@ def launch_job(
             with RunClient(leader.address, START_TIMEOUT_S, leader.check) as client:
                 client.sends_files = False
                 client.send_files(attempt.sent, attempt.job_id)
+                leader.roster.may_use_gpus = job.task.use not in BUILT_IN
                 leader.open(client, job.data.shards)
                 result = attempt.run(client, progress)
         if launch.is_open:

@@ -52,7 +52,10 @@ class StandIn:
         return apply(function, arguments, named or {})
 
     def look_up(self, function: Any, indices: torch.Tensor, options: Mapping[str, Any]) -> Any:
-        """Call `embedding` or `embedding_bag` with only the rows that it needs, and with indices into those rows."""
+        """Call `embedding` or `embedding_bag` with only the rows that it needs, and with indices into those rows.
+
+        The result is on the device of the indices. For indices on the CPU, it is where the source puts the rows.
+        """
         if torch.jit.is_tracing():
             raise ModelError(
                 f"a module that reads the rows of {self._name} on demand cannot be traced, because the trace would "
@@ -71,8 +74,11 @@ class StandIn:
         if padding is not None:
             padding_places = places[keys == (padding if padding >= 0 else padding + len(self))]
             padding = int(padding_places[0]) if padding_places.size else None
-        renumbered = torch.from_numpy(places).to(indices).reshape(indices.shape)
-        return function(renumbered, rows.to(indices.device), **{**options, "padding_idx": padding, "sparse": False})
+        device = rows.device if indices.is_cpu else indices.device
+        # A bag's offsets and weights may be on the CPU, like its ids.
+        options = {name: each.to(device) if isinstance(each, torch.Tensor) else each for name, each in options.items()}
+        renumbered = torch.from_numpy(places).to(device, indices.dtype).reshape(indices.shape)
+        return function(renumbered, rows.to(device), **{**options, "padding_idx": padding, "sparse": False})
 
     def _checked_keys(self, indices: torch.Tensor) -> Keys:
         """Return the indices as a flat array. Raise the same kinds of error as PyTorch if they are invalid."""

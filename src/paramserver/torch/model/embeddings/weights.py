@@ -106,7 +106,7 @@ def has_meta_weights(module: torch.nn.Module) -> bool:
 
 @contextmanager
 def replaced(weights: Mapping[str, SparseWeight], replacements: Mapping[str, Any]) -> Iterator[None]:
-    """Give the layers other objects as their weights. With None, methods such as `Module.to` skip a weight."""
+    """Give the layers other objects as their weights."""
     for name, weight in weights.items():
         for layer in weight.layers:
             layer._parameters["weight"] = replacements[name]
@@ -116,6 +116,12 @@ def replaced(weights: Mapping[str, SparseWeight], replacements: Mapping[str, Any
         for weight in weights.values():
             for layer in weight.layers:
                 layer._parameters["weight"] = weight.parameter
+
+
+def move_without(module: torch.nn.Module, weights: Mapping[str, SparseWeight], device: torch.device) -> None:
+    """Move a module to a device, but leave these weights where they are."""
+    with replaced(weights, dict.fromkeys(weights)):
+        module.to(device)
 
 
 def copy_without_rows(value: Any, weights: Mapping[str, SparseWeight]) -> Any:

@@ -1,4 +1,4 @@
-"""Trains a network as it is written for one GPU: `on_device.py loop|module cuda|cpu`. See test_gpu.py.
+"""Trains a network as it is written for one GPU: `on_device.py loop|module cuda|cpu`. See test_launch.py.
 
 Each process that computes writes the name of its device to `device-PID`. If the file `trap` exists, one of them renames
 it to `trapped` and dies.
@@ -52,9 +52,6 @@ class Probe(nn.Module):
 
 
 def train_in_a_loop(model, data):
-    # Unlike `ps.train`, `connect` leaves this to the program.
-    os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"
-    torch.use_deterministic_algorithms(True, warn_only=True)
     loader = DataLoader(data, batch_size=32, shuffle=True)
     with paramserver.torch.connect(model.to(DEVICE), loader, epochs=10, optimizer="adamw", learning_rate=0.01) as run:
         for _ in run.epochs():

@@ -1,6 +1,6 @@
 """`make gpu`: a PyTorch loop under `paramserver launch`, and `ps.train(module)`, on NVIDIA GPUs.
 
-These tests have never run on a GPU. Their variants on the CPU show that the tests themselves work.
+The variants on the CPU show which GPU each process would get on a machine with two.
 """
 
 from __future__ import annotations
@@ -23,6 +23,13 @@ KINDS = "loop", "module"
 DEVICES = pytest.param("cuda", marks=pytest.mark.gpu), pytest.param("cpu", marks=pytest.mark.long)
 
 
+@pytest.fixture(params=DEVICES)
+def device(request: pytest.FixtureRequest) -> str:
+    if request.param == "cuda":
+        request.getfixturevalue("cuda")
+    return request.param
+
+
 class Outcome(NamedTuple):
     digest: str
     accuracy: float
@@ -42,7 +49,6 @@ def train(folder: Path, kind: str, device: str) -> Outcome:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("device", DEVICES)
 def test_the_bits_are_the_same_after_a_kill(tmp_path: Path, kind: str, device: str) -> None:
     expected = train(tmp_path, kind, device)
     assert expected.accuracy > 0.9
@@ -54,7 +60,6 @@ def test_the_bits_are_the_same_after_a_kill(tmp_path: Path, kind: str, device: s
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("device", DEVICES)
 def test_each_process_has_its_own_gpu(tmp_path: Path, kind: str, device: str) -> None:
     if device == "cuda" and torch.cuda.device_count() < 2:
         pytest.skip("needs two GPUs")
