@@ -12,7 +12,7 @@ from paramserver.models.array_values import describe
 from paramserver.models.batches import Batch
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.model import Model, Params, call
-from paramserver.system.mapped_files import release_pages
+from paramserver.system.mapped_files import expect_random_reads, limit_resident_pages
 from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.tensors.embeddings import (
     PLACEHOLDER,
@@ -100,12 +100,16 @@ class StoredTable:
     #: Shape (n, dim), followed by any `memory` columns.
     rows: Array
 
+    def __post_init__(self) -> None:
+        expect_random_reads(self.keys)
+        expect_random_reads(self.rows)
+
     def __getitem__(self, keys: Keys) -> Array:
         """Return the rows of keys of any shape, and read no others. A key that is not stored gets its initial row."""
         with unchanged([self.keys, self.rows]):
             rows = look_up_rows(self.seed, self.name, self.table, TableRows(self.keys, self.rows), keys.ravel())
         # A page fault also maps the neighbours of its page, so a few thousand rows would map most of a table.
-        release_pages(self.rows)
+        limit_resident_pages(self.rows)
         return rows.reshape(*keys.shape, self.table.dim)
 
     def __getstate__(self) -> dict[str, Any]:

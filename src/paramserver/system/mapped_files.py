@@ -17,12 +17,16 @@ from numpy.lib.array_utils import byte_bounds
 from numpy.typing import NDArray
 
 from paramserver.system.disk import KEEPS_OPEN_FILES
+from paramserver.system.memory import resident_file_bytes
 
 #: Smaller files and arrays are kept in memory, which costs no disk space and no descriptor.
 MIN_MAPPED_BYTES = 1 << 24
 
 #: Large arrays are read, copied and written in blocks of about this size.
 BLOCK_BYTES = 1 << 22
+
+#: Pages that were read at random stay mapped until the process has mapped this many bytes of files.
+MAX_RESIDENT_BYTES = 1 << 30
 
 #: The checksum of a mapped file covers this many evenly spaced samples, because the whole file may be huge.
 SAMPLE_COUNT = 256
@@ -189,6 +193,13 @@ def release_pages(array: NDArray[Any]) -> None:
     """Release the pages of a view of a `MappedFile`. They are mapped again when they are used."""
     if is_mapped(array):
         _advise(array, "MADV_DONTNEED")
+
+
+def limit_resident_pages(array: NDArray[Any]) -> None:
+    """Call `release_pages` if both the array's file and the resident pages of all files exceed `MAX_RESIDENT_BYTES`."""
+    mapping = mapping_of(array)
+    if mapping is not None and len(mapping) > MAX_RESIDENT_BYTES and resident_file_bytes() > MAX_RESIDENT_BYTES:
+        release_pages(array)
 
 
 def _advise(view: NDArray[Any], advice: str) -> None:

@@ -53,6 +53,14 @@ def used_bytes() -> int:
     return int(psutil.Process().memory_info().rss)
 
 
+def resident_file_bytes() -> int:
+    """Return the size of the resident pages of all files that this process maps; all memory if that is unknown."""
+    if sys.platform == "linux":
+        with suppress(OSError), open("/proc/self/statm", "rb", buffering=0) as statm:
+            return int(statm.read().split()[2]) * mmap.PAGESIZE
+    return physical_bytes()
+
+
 def anonymous(length: int) -> mmap.mmap:
     """Return private memory that is filled with zeros. A page is allocated when it is first written."""
     if sys.platform == "win32":

@@ -129,7 +129,7 @@ def test_a_result_notices_that_its_run_directory_was_overwritten(file: Path, tmp
 def test_an_overwrite_during_a_call_discards_its_result(file: Path, use: str, monkeypatch: pytest.MonkeyPatch) -> None:
     model = ps.load(file.parent)
     # This runs after the rows have been looked up and checked.
-    monkeypatch.setattr("paramserver.models.embeddings.release_pages", lambda _rows: change_one_bit(file))
+    monkeypatch.setattr("paramserver.models.embeddings.limit_resident_pages", lambda _rows: change_one_bit(file))
     with pytest.raises(ps.ModelError, match=OVERWRITTEN):
         getattr(model, use)(ROWS)
 

@@ -140,7 +140,12 @@ class SparseEmbeddings:
 
 def read_rows(table: Any, dtype: torch.dtype, keys: Keys) -> tuple[torch.Tensor, NDArray[np.int64]]:
     """Read rows from a whole weight or a `StoredTable`, as a `RowSource` does."""
-    distinct, places = np.unique(keys, return_inverse=True)
+    if keys.size and keys.max() < 4 * keys.size:
+        # Counting is faster than sorting if the keys, which are never negative, lie in a short range.
+        is_used = np.bincount(keys) > 0
+        distinct, places = np.flatnonzero(is_used), is_used.cumsum()[keys] - 1
+    else:
+        distinct, places = np.unique(keys, return_inverse=True)
     return torch.from_numpy(table[distinct]).to(dtype), places
 
 
