@@ -186,6 +186,8 @@ def test_a_server_that_cannot_write_sends_its_last_snapshot(cluster: Cluster) ->
     servers.workers("a")
     servers.coordinator.train(slow_job(cluster, train__steps=5))
     (cluster.folder / "state-0/snapshot.partial").mkdir()
+    # The server would not try to write if its last snapshot were unchanged.
+    os.utime(max(cluster.folder.glob("state-0/*.safetensors")), (0, 0))
     back_up(servers.coordinator.address, backup, DEADLINE_S)
     assert "snapshots have failed" in servers.coordinator.status().durability
     assert restorable_version(backup) == 5

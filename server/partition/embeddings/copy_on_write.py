@@ -54,7 +54,7 @@ class CopyOnWriteView(TableVersion):
         self.removed = rows.removed
         self._count = rows.count
         self._rows = rows
-        self._revision = rows.revision
+        self.revision = rows.revision
         self._columns = {name: rows.columns[name] for name in names}
         self._specs = {name: TensorSpec(each.dtype, (rows.count, *each.shape)) for name, each in self._columns.items()}
         self._is_shared = is_shared
@@ -84,7 +84,7 @@ class CopyOnWriteView(TableVersion):
 
     def is_current(self, rows: RowStore) -> bool:
         """Return whether this is a view of these rows, and they have not changed since."""
-        return rows is self._rows and rows.revision == self._revision
+        return rows is self._rows and rows.revision == self.revision
 
     def save(self, indices: RowIndices) -> None:
         """Keep the rows at these unique indices, which are about to change. If there is no room, close the view."""

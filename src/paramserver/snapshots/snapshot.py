@@ -6,6 +6,7 @@ because it must always belong to the same version as θ.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import secrets
 from collections import defaultdict
@@ -111,6 +112,18 @@ class Snapshot:
     def dense_sha256(self) -> str:
         """`theta_sha256` as a file records it: empty for a θ with tables, whose hash would double the cost."""
         return "" if self.parameters is None or self.parameters.tables else self.theta_sha256
+
+    @property
+    def fingerprint(self) -> bytes:
+        """Tells the snapshots of one job in memory apart, without reading their arrays. Elapsed time is left out.
+
+        The flat vectors change only with the version. A table can also change with a setting, so its revision counts.
+        """
+        record = self._record()
+        if self.engine is not None:
+            del record["engine"]["elapsed_s"]
+        revisions = {name: (table.revision, table.count) for name, table in self._tables().items()}
+        return hashlib.sha256(json.dumps([record, revisions]).encode()).digest()
 
     @property
     def file_bytes(self) -> int:

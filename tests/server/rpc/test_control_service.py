@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -22,7 +23,7 @@ from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.programs.program_jobs import ProgramJobs
 from paramserver.server.rpc.control_service import ControlService
 from paramserver.server.rpc.status import describe
-from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import load_nothing
@@ -329,3 +330,20 @@ def test_the_status_of_a_waiting_job_describes_the_server_too(cluster: Cluster) 
     assert status.state == pb.JOB_STATE_WAITING
     assert min(status.memory_bytes, status.free_memory_bytes) > 0
     assert len(status.partitions) == 2
+
+
+def test_the_tables_of_an_unchanged_snapshot_are_hashed_once(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with serving(tmp_path / "state") as jobs:
+            service = ControlService(jobs, ProgramJobs(jobs))
+            await started(jobs, endless())
+            # A snapshot with tables comes without a hash of θ.
+            snapshots = [Saved(Path(name), 1, "") for name in "aab"]
+            with (
+                patch.object(jobs, "checkpoint", side_effect=snapshots),
+                patch("paramserver.server.rpc.control_service.theta_sha256_of", side_effect=["first", "second"]),
+            ):
+                replies = [await service.Snapshot(pb.SnapshotRequest(), Context()) for _ in snapshots]  # type: ignore[arg-type]
+            assert [reply.theta_sha256 for reply in replies] == ["first", "first", "second"]
+
+    run(scenario())

@@ -1,4 +1,4 @@
-"""A failed snapshot is reported and retried until it succeeds."""
+"""A failed snapshot is reported and retried until it succeeds. An unchanged one is not written again."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
 from tests.support.server.in_process import at_once
 from tests.support.server.single_process import DEADLINE_S
-from tests.support.storage.wal import Logged, job
+from tests.support.storage.wal import Logged, job, recovered, state_of
 
 
 def often(**changes: Any) -> Job:
@@ -96,3 +96,17 @@ def test_the_last_theta_is_saved_once_there_is_disk_space(tmp_path: Path, monkey
             )
 
     Ended(tmp_path / "state", often()).finish(at_once)
+
+
+def test_keeping_the_last_file_leaves_the_interval_and_the_log_intact(tmp_path: Path) -> None:
+    class Ended(Saved):
+        async def ended(self) -> None:
+            first = await self.checkpointer.save()
+            self.checkpointer._adapt_interval(10.0)
+            assert await self.checkpointer.save() == first
+            assert self.checkpointer.interval_s == 200
+            assert self.checkpointer.disk_error == ""
+
+    training = Ended(tmp_path / "state", job(server__snapshot_every_s=None))
+    training.finish(at_once)
+    assert state_of(recovered(tmp_path / "state")) == state_of(training.controller.snapshot())
