@@ -14,7 +14,7 @@ from paramserver.server.partition.embeddings.undo_log import UndoFile, UndoLog, 
 from paramserver.snapshots.parameters import BlockReader, TableVersion
 from paramserver.system.mapped_files import BLOCK_BYTES
 from paramserver.wire.errors import ParamserverError, StateError, Unreachable
-from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, concatenate_table_rows
+from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, concatenate_table_rows, is_ascending
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.tensor_file import TensorSpec
 
@@ -133,6 +133,8 @@ class CopyOnWriteView(TableVersion):
             indices = indices[~self._is_saved[indices]]
             unchanged = {name: self._columns[name].gather(indices) for name in saved}
         columns = {name: column.after(unchanged.pop(name)) for name, column in saved.items()}
+        if is_ascending(columns["keys"]):
+            return {name: columns[name] for name in names}
         by_key = np.argsort(columns["keys"])
         return {name: columns[name].take(by_key, axis=0) for name in names}
 

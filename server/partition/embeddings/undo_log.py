@@ -116,6 +116,8 @@ class SavedColumn(NamedTuple):
         Raises:
             StateError: if the disk has changed them. A snapshot would otherwise have a valid hash and wrong rows.
         """
+        if not any(map(len, [self.buffered, *self.runs])):
+            return first
         values = np.concatenate([first, self.buffered, *self.runs])
         if _words(values[len(first) + len(self.buffered) :]).sum(dtype=np.uint32) != self.checksum:
             raise StateError(f"old table rows in a temporary file in {self.location} are damaged: check that disk")

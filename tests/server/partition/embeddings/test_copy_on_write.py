@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from paramserver.server.partition.embeddings import copy_on_write, row_store, undo_log
 from paramserver.server.partition.embeddings.eviction import EvictionLimits
+from paramserver.server.partition.embeddings.rows import EmbeddingTable
 from paramserver.server.partition.embeddings.undo_log import UndoFile
+from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.snapshots.parameters import TableVersion
 from paramserver.wire.errors import Unreachable
+from paramserver.wire.job.optimizer_section import OptimizerSection
+from paramserver.wire.tensors.embeddings import Table
 from tests.support.storage.small_files import treat_all_as_large
 from tests.support.workloads.modelled_table import ModelledTable, Rows, rows_in
 
@@ -112,3 +118,19 @@ def test_rows_that_have_changed_since_the_view_are_not_taken_over(tmp_path: Path
     new.table.reuse_rows_of(old.table)
     new.table.load()
     assert rows_in(new.table.view(UndoFile(tmp_path, 1, 0))) == expected
+
+
+def test_unchanged_rows_that_are_stored_in_order_are_copied_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(copy_on_write, "BLOCK_BYTES", 1 << 30)
+    table = EmbeddingTable("t", Table(256), 0, np.dtype("<f4"), make_optimizer(OptimizerSection(name="sgd"), False))
+    rows = np.random.default_rng(0).random((1000, 256), np.float32)
+    table.insert(np.arange(1000), rows)
+    view = table.view(UndoFile(None, 1, 0))
+    tracemalloc.start()
+    try:
+        (block,) = view.sorted_blocks()
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert np.array_equal(block.rows, rows)
+    assert peak_bytes < 1.5 * rows.nbytes
