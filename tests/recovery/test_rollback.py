@@ -143,6 +143,25 @@ def test_a_rank_gets_the_exception_even_if_only_pushes_of_another_rank_are_lost(
             idle.push(ONE)
 
 
+@pytest.mark.parametrize("durability", ["snapshot", "log"])
+def test_a_restarted_rank_gets_the_exception_if_only_an_earlier_empty_push_is_lost(
+    cluster: Cluster, durability: str
+) -> None:
+    servers = Servers(cluster, 1, keep=True)
+    settings = {"mode": "async", "steps": None, "durability": durability, "repeat": False}
+    with connect(servers.addresses, "job", **settings) as server:
+        next(server.steps())
+        checkpoint(servers)
+        server.push(None)
+    server = connect(servers.addresses, "job", **settings)
+    assert next(server.steps()) == 1
+    # The version stays the same, and this connection has no confirmed push to lose.
+    servers.kill(0)
+    with pytest.raises(ps.RolledBack, match="saved version 0, so the next step is step 0"), server:  # noqa: PT012
+        server.push(ONE)
+        next(server.steps())
+
+
 def test_a_crash_after_the_last_push_raises_when_the_program_leaves(cluster: Cluster) -> None:
     servers = Servers(cluster, 1, keep=True)
     server = connect(servers.addresses, "job", mode="async", steps=None, repeat=False)

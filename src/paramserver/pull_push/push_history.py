@@ -29,6 +29,8 @@ class PushHistory:
         self._pushed_steps: dict[int, int] = {}
         #: The last step of each shard that is known to be applied. Cleared when a rollback is reported.
         self._applied_steps: dict[int, int] = {}
+        #: The last step that the server has assigned, of each shard.
+        self._assigned_steps: dict[int, int] = {}
         #: Whether the server has rolled back to a snapshot, and the program has not yet begun to repeat its steps.
         self._has_rolled_back = False
         #: The version of θ in the last step, plus one if the server has acknowledged an update since.
@@ -50,6 +52,7 @@ class PushHistory:
         pushed_step = self._pushed_steps.get(shard)
         if pushed_step is not None and pushed_step < step.assignment.step:
             self._applied_steps[shard] = pushed_step
+        self._assigned_steps[shard] = step.assignment.step
         if self._first_term is None:
             self._first_term = self.rollback.term
         self._is_logged = not step.is_in_round and step.job.server.durability == "log"
@@ -100,6 +103,10 @@ class PushHistory:
         has_older_version = step.version < self._version and not self._is_logged
         clocks = {step.assignment.shard: step.assignment.step}
         return self.is_rollback_new or has_older_version or self.has_undone_pushes(clocks)
+
+    def goes_back(self, assignment: pb.Assignment) -> bool:
+        """Return whether a step comes before the last that this worker was assigned for its shard."""
+        return assignment.step < self._assigned_steps.get(assignment.shard, 0)
 
     def was_pushed(self, assignment: pb.Assignment) -> bool:
         """Return whether a step is the last that this worker has pushed for its shard."""
