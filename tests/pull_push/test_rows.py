@@ -61,10 +61,10 @@ def test_a_push_sorts_only_keys_that_differ_from_those_of_the_pull(
     assert ps.read(address, "sorts", rows={"t": [3, 5, 6]})["t"].tolist() == [[2], [3], [1]]
 
 
-def test_all_tables_are_requested_before_the_first_answer_is_read(
+def test_one_message_requests_all_tables_of_a_width_and_all_are_sent_before_an_answer_is_read(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tables = {f"t{number}": ps.Table(4, 1.0) for number in range(200)}
+    tables = {f"t{number}": ps.Table(1 + number % 5, 1.0) for number in range(200)}
     actions = []
     send_all, receive = Stream.send_all, Stream.receive
 
@@ -83,7 +83,7 @@ def test_all_tables_are_requested_before_the_first_answer_is_read(
             rows = server.pull(rows=dict.fromkeys(tables, (9, 2)))
             server.push({})
     first = actions.index("pull_rows")
-    assert actions[first : first + 200] == ["pull_rows"] * 200
+    assert actions[first : first + 6] == [*["pull_rows"] * 5, "receive"]
     for name, values in ps.read(address, "tables", rows=dict.fromkeys(tables, (9, 2))).items():
         np.testing.assert_array_equal(rows[name], values)
 
@@ -117,3 +117,16 @@ def test_wrong_keys_and_rows_raise(address: str) -> None:
             assert server.pull(rows={"t": 5})["t"].shape == (3,)
             server.push({})
     assert ps.read(address, "wrong")["t.keys"].size == 0
+
+
+@pytest.mark.ci
+def test_the_most_tables_can_share_full_messages_to_two_servers(cluster: Cluster) -> None:
+    address = Servers(cluster, 2).addresses
+    tables = {f"t{number}": ps.Table(1) for number in range(1024)}
+    keys = {name: number + np.arange(500) for number, name in enumerate(tables)}
+    with connect(address, "many", init=None, tables=tables, steps=2) as server:
+        for _ in server.steps():
+            rows = server.pull(rows=keys)
+            server.push({name: (each, -each[:, None].astype(np.float32)) for name, each in keys.items()})
+    for name, each in keys.items():
+        np.testing.assert_array_equal(rows[name][:, 0], each)

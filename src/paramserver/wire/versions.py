@@ -22,7 +22,7 @@ from paramserver.wire.errors import ProtocolError, StateError
 VERSION = "0.1.0"
 
 #: What processes send each other, and what a worker computes for a job.
-PROTOCOL = 22
+PROTOCOL = 23
 
 #: A saved model: its files, and how it turns new data into features. Runs and snapshots contain models, so
 #: `STATE_FORMAT` and `CACHE_FORMAT` must rise with it.

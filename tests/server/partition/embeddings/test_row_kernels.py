@@ -40,7 +40,8 @@ def train(table: Table, dtype: np.dtype[Any], limits: EvictionLimits) -> list[by
     rng = np.random.default_rng(0)
     extremes = [0, -1, 2**63 - 1, -(2**63)]
     known = np.unique(np.concatenate([extremes, rng.integers(-(2**63), 2**63 - 1, size=6000)]))
-    rows = EmbeddingTable("t", table, 7, dtype, make_optimizer(OptimizerSection(name="adagrad")), limits)
+    section = OptimizerSection(name="adagrad", weight_decay=0.01 * (table.dim > 4))
+    rows = EmbeddingTable("t", table, 7, dtype, make_optimizer(section), limits)
     seen = []
     for version in range(1, 30):
         parts = []

@@ -14,6 +14,7 @@ from paramserver.server.partition.embeddings.tablestore import TableStore, sum_b
 from paramserver.server.partition.optimizers.optimizer import Array
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.update import CHUNK_BYTES
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, TensorError
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.optimizer_section import OptimizerSection
@@ -37,7 +38,7 @@ def header(shard: int, samples: int, version: int = 0) -> GradientHeader:
 
 
 def read(store: TableStore, keys: Array = KEYS) -> Array:
-    return store.read(0, memoryview(keys.astype("<i8").tobytes()))
+    return store.read(pb.PullRows(table=0), memoryview(keys.astype("<i8").tobytes()))
 
 
 @pytest.mark.parametrize("reduce", ["mean", "sum"])
@@ -159,13 +160,13 @@ def test_a_policy_switch_discards_held_row_gradients() -> None:
 def test_an_invalid_request_for_rows_is_refused_with_the_reason() -> None:
     store = TableStore(make_job(), {"t": TABLE, "wide": Table(65_536)}, 9)
     with pytest.raises(TensorError, match="table 2 does not exist; the job has 2"):
-        store.read(2, memoryview(b"\0" * 8))
+        store.read(pb.PullRows(table=2), memoryview(b"\0" * 8))
     with pytest.raises(TensorError, match="7 bytes of keys came"):
-        store.read(0, memoryview(b"\0" * 7))
+        store.read(pb.PullRows(table=0), memoryview(b"\0" * 7))
     most = CHUNK_BYTES // (65_536 * 4)
-    assert store.read(1, memoryview(np.arange(most).tobytes())).nbytes == CHUNK_BYTES
+    assert store.read(pb.PullRows(table=1), memoryview(np.arange(most).tobytes())).nbytes == CHUNK_BYTES
     with pytest.raises(TensorError, match=f"8 for each of up to {most} keys"):
-        store.read(1, memoryview(np.arange(most + 1).tobytes()))
+        store.read(pb.PullRows(table=1), memoryview(np.arange(most + 1).tobytes()))
 
 
 def test_a_job_with_options_that_tables_do_not_support_is_refused() -> None:
