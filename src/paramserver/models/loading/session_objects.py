@@ -15,6 +15,7 @@ import os
 import pickle
 import re
 import sys
+import zlib
 from contextlib import suppress
 from functools import cache, partial
 from importlib import import_module
@@ -179,6 +180,50 @@ def _dumps(value: Any, arrays: list[memoryview], code_files: set[str]) -> bytes:
     file = io.BytesIO()
     Pickler(file, protocol=5, buffer_callback=stays_in_pickle).dump(value)
     return file.getvalue()
+
+
+class _Summer(pickle.Pickler):
+    """Pickles into a checksum instead of a file, so large arrays are not copied."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self.checksum = 0
+        self._remaining_bytes = max_bytes
+        self._torch = sys.modules.get("torch")
+        super().__init__(self, protocol=5)
+        # Remembering each object would take more time and memory than all the rest.
+        self.fast = True
+
+    def _check_size(self, nbytes: int) -> None:
+        if nbytes > self._remaining_bytes:
+            raise ValueError("it is too large")
+
+    def write(self, data: Any) -> None:
+        self._check_size(nbytes := memoryview(data).nbytes)
+        self._remaining_bytes -= nbytes
+        self.checksum = zlib.crc32(data.raw() if isinstance(data, pickle.PickleBuffer) else data, self.checksum)
+
+    def reducer_override(self, part: Any) -> Any:
+        torch = self._torch
+        if torch is not None and type(part) is torch.Tensor and part.layout is torch.strided and part.is_cpu:
+            self._check_size(part.nbytes)
+            return list, ([(part.float() if part.dtype == torch.bfloat16 else part).numpy(force=True)],)
+        # Only the identity of these counts. A mapped file can be huge, and other processes see its changes anyway.
+        if part is not list and isinstance(part, FunctionType | ModuleType | type | io.IOBase | np.memmap):
+            return list, ([id(part)],)
+        if isinstance(part, np.ndarray):
+            self._check_size(part.nbytes)
+        return NotImplemented
+
+
+def checksum_of(value: Any, max_bytes: int) -> int:
+    """Return a number that changes with an object's content. It is valid only in this process.
+
+    Raises:
+        Exception: any error of pickling the object, and `ValueError` if it has a cycle or more than `max_bytes`.
+    """
+    summer = _Summer(max_bytes)
+    summer.dump(value)
+    return summer.checksum
 
 
 def _is_large_dense_tensor(tensor: Any) -> bool:
