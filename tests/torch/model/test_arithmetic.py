@@ -1,10 +1,11 @@
-"""PyTorch adds its own arithmetic to a worker's hash, and a GPU gets deterministic algorithms."""
+"""PyTorch's arithmetic is in a worker's hash, workers get the caller's precision, and a GPU is deterministic."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
+from functools import partial
 
 import numpy as np
 import pytest
@@ -99,3 +100,24 @@ print(round(before - module.bias.item()))
 def test_workers_use_tf32_where_the_program_has_allowed_it(choice: str, expected: int) -> None:
     said = subprocess.run([sys.executable, "-c", PRINT_PRECISION.format(choice)], capture_output=True, check=True)
     assert int(said.stdout) == expected
+
+
+@pytest.mark.ci
+def test_only_the_gradient_of_attention_runs_in_the_strict_mode(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "environ", {**os.environ})
+    x = torch.zeros(1, 1, 1, 1)
+    modes = []
+
+    def kernel(*_: object, **__: object) -> tuple[object, ...]:
+        modes.append(torch.get_deterministic_debug_mode())
+        return x, x, x
+
+    # The CPU has no kernel of its own for the GPU's attention.
+    library = torch.library.Library("aten", "IMPL")
+    library.impl("_scaled_dot_product_flash_attention_backward", kernel, "CPU")
+    backward = partial(torch.ops.aten._scaled_dot_product_flash_attention_backward, *8 * [x], 1, 1, 0.0, False, x, x)
+    with deterministic_on(torch.device("cuda")):
+        backward(scale=2.0)
+        modes.append(torch.get_deterministic_debug_mode())
+    backward()
+    assert modes == [2, 1, 0]

@@ -16,7 +16,7 @@ from paramserver.models.model import Params
 from paramserver.system.mapped_files import BLOCK_BYTES, row_blocks
 from paramserver.torch.model.embeddings.main_memory import connect_to_device
 from paramserver.torch.model.embeddings.passes import read_rows
-from paramserver.torch.model.embeddings.stand_in import StandIn
+from paramserver.torch.model.embeddings.stand_in import LocalStandIn
 from paramserver.torch.model.embeddings.weights import SparseWeight, copy_without_rows, sparse_weights
 from paramserver.torch.model.layers import STEP_COUNTER_NAME, without_compiler
 from paramserver.torch.model.objective import as_numpy
@@ -95,7 +95,7 @@ def trained_copy(
             continue
         declared = replace(weight.table, scale=(scales or {}).get(name, weight.table.scale))
         table = with_stored_tables({name: declared}, theta, seed)[name]
-        stand_in = StandIn(name, weight, _device(module), partial(read_rows, table, dtype))
+        stand_in = LocalStandIn(name, weight, _device(module), partial(read_rows, table, dtype))
         for layer in weight.layers:
             # Make it a plain attribute, so that `to(device)`, `parameters` and `state_dict` still work.
             del layer.weight

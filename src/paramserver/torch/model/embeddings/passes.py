@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from paramserver.torch.model.embeddings.stand_in import RowSource, StandIn
+from paramserver.torch.model.embeddings.stand_in import LocalStandIn, RowSource
 from paramserver.torch.model.embeddings.weights import SparseWeight, replaced
 from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors.embeddings import Keys, Table, initial_rows
@@ -39,7 +39,7 @@ class SparseEmbeddings:
         self._device = device
         # Every pass uses the same objects, so that `torch.compile` does not compile again.
         self._stand_ins = {
-            name: StandIn(name, weight, device, partial(self._made_up, name)) for name, weight in weights.items()
+            name: LocalStandIn(name, weight, device, partial(self._made_up, name)) for name, weight in weights.items()
         }
         #: Whether a training pass calls each embedding once, as nearly all modules do; None before the first pass.
         self._is_simple: bool | None = None

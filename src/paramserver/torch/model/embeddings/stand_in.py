@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn, Self
 
@@ -26,8 +27,12 @@ _METADATA = frozenset(
 )
 
 
-class StandIn:
-    """The weight of an embedding whose rows come from a `RowSource`.
+#: What `uncompiled` has returned. Wrapping a function takes longer than a small lookup.
+_uncompiled: dict[Callable[..., Any], Callable[..., Any]] = {}
+
+
+class StandIn(ABC):
+    """The weight of an embedding whose rows are elsewhere.
 
     This is not a tensor, so no operation can compute with wrong values by accident. PyTorch passes every function that
     gets it to `__torch_function__`.
@@ -36,8 +41,7 @@ class StandIn:
     requires_grad = True
     grad = None
 
-    def __init__(self, name: str, weight: SparseWeight, device: torch.device, source: RowSource) -> None:
-        self.source = source
+    def __init__(self, name: str, weight: SparseWeight, device: torch.device) -> None:
         self._name = name
         self._zero_row = weight.zero_row
         #: A single number that is expanded to the shape of the weight.
@@ -47,48 +51,30 @@ class StandIn:
     def __torch_function__(
         cls, function: Any, _types: Any, arguments: tuple[Any, ...] = (), named: Mapping[str, Any] | None = None
     ) -> Any:
-        # Keep `torch.compile` out, because the shapes depend on the data. Importing it only for this takes seconds.
-        apply = torch.compiler.disable(_apply) if "torch._dynamo" in sys.modules else _apply
-        return apply(function, arguments, named or {})
+        # The shapes depend on the data.
+        return uncompiled(_apply)(function, arguments, named or {})
 
     def look_up(self, function: Any, indices: torch.Tensor, options: Mapping[str, Any]) -> Any:
         """Call `embedding` or `embedding_bag` with only the rows that it needs, and with indices into those rows.
 
-        The result is on the device of the indices. For indices on the CPU, it is where the source puts the rows.
+        The result is on the device of the indices. For indices on the CPU, it is where the rows are.
         """
         if torch.jit.is_tracing():
             raise ModelError(
                 f"a module that reads the rows of {self._name} on demand cannot be traced, because the trace would "
                 "return the same rows for every input: call the module itself"
             )
-        keys = self._checked_keys(indices)
-        if self._zero_row is None:
-            rows, places = self.source(keys)
-        else:
-            is_stored = keys != self._zero_row
-            rows, stored_places = self.source(keys[is_stored])
-            places = np.full(keys.size, len(rows))
-            places[is_stored] = stored_places
-            rows = functional.pad(rows, (0, 0, 0, 1))
         padding = options.get("padding_idx")
-        if padding is not None:
-            padding_places = places[keys == (padding if padding >= 0 else padding + len(self))]
-            padding = int(padding_places[0]) if padding_places.size else None
-        device = rows.device if indices.is_cpu else indices.device
-        # A bag's offsets and weights may be on the CPU, like its ids.
-        options = {name: each.to(device) if isinstance(each, torch.Tensor) else each for name, each in options.items()}
-        renumbered = torch.from_numpy(places).to(device, indices.dtype).reshape(indices.shape)
-        return function(renumbered, rows.to(device), **{**options, "padding_idx": padding, "sparse": False})
-
-    def _checked_keys(self, indices: torch.Tensor) -> Keys:
-        """Return the indices as a flat array. Raise the same kinds of error as PyTorch if they are invalid."""
+        if padding is not None and padding < 0:
+            options = {**options, "padding_idx": padding + len(self)}
         if indices.dtype not in (torch.int32, torch.int64):
             raise RuntimeError(f"the indices of {self._name} are {indices.dtype}; int64 or int32 is expected")
-        keys: Keys = indices.cpu().numpy().astype(np.int64).ravel()
-        outside = keys[(keys < 0) | (keys >= len(self))]
-        if outside.size:
-            raise IndexError(f"index {outside[0]} is out of range for {self._name}, which has {len(self)} rows")
-        return keys
+        keys = indices.cpu().numpy().astype(np.int64, order="C").ravel()
+        return self._compute(function, indices, keys, options)
+
+    @abstractmethod
+    def _compute(self, function: Any, indices: torch.Tensor, keys: Keys, options: Mapping[str, Any]) -> Any:
+        """Return the result of a lookup. `keys` is a flat copy of its indices, which `check_range` has yet to see."""
 
     def refusal(self, use: str) -> ModelError:
         """Return the error for a use that needs the whole weight."""
@@ -106,7 +92,7 @@ class StandIn:
         raise AttributeError(name)
 
     def __len__(self) -> int:
-        return len(self._like)
+        return self._like.shape[0]  # type: ignore[no-any-return]
 
     def __repr__(self) -> str:
         return f"<the embedding table {self._name} of shape {tuple(self._like.shape)}>"
@@ -122,6 +108,67 @@ class StandIn:
     __add__ = __sub__ = __mul__ = __truediv__ = __pow__ = __matmul__ = _refuse_operator
     __radd__ = __rsub__ = __rmul__ = __rtruediv__ = __rpow__ = __rmatmul__ = _refuse_operator
     __lt__ = __le__ = __gt__ = __ge__ = _refuse_operator
+
+
+class LocalStandIn(StandIn):
+    """A stand-in whose rows come from a `RowSource` in this process."""
+
+    def __init__(self, name: str, weight: SparseWeight, device: torch.device, source: RowSource) -> None:
+        super().__init__(name, weight, device)
+        self.source = source
+
+    def _compute(self, function: Any, indices: torch.Tensor, keys: Keys, options: Mapping[str, Any]) -> Any:
+        check_range(self._name, keys, len(self))
+        if self._zero_row is None:
+            rows, places = self.source(keys)
+        else:
+            is_stored = keys != self._zero_row
+            rows, stored_places = self.source(keys[is_stored])
+            places = np.full(keys.size, len(rows))
+            places[is_stored] = stored_places
+            rows = functional.pad(rows, (0, 0, 0, 1))
+        rows = rows if indices.is_cpu else rows.to(indices.device)
+        return call_with_rows(function, indices, keys, rows, torch.from_numpy(places), options)
+
+
+def are_below(keys: Keys, limit: int) -> bool:
+    """Return whether all keys are at least 0, and less than the limit."""
+    return not keys.size or int(keys.view(np.uint64).max()) < limit
+
+
+def check_range(name: str, keys: Keys, size: int) -> None:
+    """Raise `IndexError`, as PyTorch does, unless an embedding of this size has all keys."""
+    if not are_below(keys, size):
+        outside = keys[(keys < 0) | (keys >= size)]
+        raise IndexError(f"index {outside[0]} is out of range for {name}, which has {size} rows")
+
+
+def call_with_rows(
+    function: Any,
+    indices: torch.Tensor,
+    keys: Keys,
+    rows: torch.Tensor,
+    places: torch.Tensor,
+    options: Mapping[str, Any],
+) -> Any:
+    """Call `embedding` or `embedding_bag` on the device of `rows`, in which `places` has the index of each key."""
+    padding = options.get("padding_idx")
+    if padding is not None:
+        padded = np.flatnonzero(keys == padding)
+        padding = int(places[int(padded[0])]) if padded.size else None
+    # A bag's offsets and weights may be on another device, like its ids.
+    options = {name: each.to(rows.device) if isinstance(each, torch.Tensor) else each for name, each in options.items()}
+    renumbered = places.to(rows.device, indices.dtype).view(indices.shape)
+    return function(renumbered, rows, **{**options, "padding_idx": padding, "sparse": False})
+
+
+def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that `torch.compile` does not trace. Importing the compiler only for this takes seconds."""
+    if "torch._dynamo" not in sys.modules:
+        return function
+    if function not in _uncompiled:
+        _uncompiled[function] = torch.compiler.disable(function)
+    return _uncompiled[function]
 
 
 def _apply(function: Any, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
