@@ -24,7 +24,7 @@ SEPARATE := compose or kubernetes or slurm or windows or gpu
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check docs chaos test-rest test-all simulate sweep wheel constraints oldest browser compose kubernetes slurm windows gpu bench kvstore large-data large-model proto formats clean
+.PHONY: help setup demo test check docs chaos test-rest test-all simulate sweep wheel constraints oldest browser compose kubernetes slurm windows gpu bench recommender kvstore large-data large-model proto formats clean
 
 # Targets marked with ### are those that a newcomer needs first.
 help:
@@ -151,13 +151,24 @@ windows: $(call with,test) .venv-windows/.ready ## smoke tests on Python for Win
 	PYTHON=$(BIN)/python tests/platforms/set_up_wine.sh .venv-windows
 	touch $@
 
-gpu: $(call with,test pytorch) ## train PyTorch loops and modules on NVIDIA GPUs: a device for each process, and the same bits after a kill
-	@$(BIN)/python -c 'import torch; exit(not torch.cuda.is_available())' \
-	    || { echo "make gpu needs an NVIDIA GPU, and PyTorch sees none here. No test has run." >&2; exit 1; }
-	$(BIN)/python -m pytest -ra -m gpu tests/torch
+# PyTorch and JAX must match the machine's driver, so this uses the active environment instead of .venv.
+gpu: ## train PyTorch and JAX models on an NVIDIA GPU, with the libraries of the active environment; see CONTRIBUTING.md
+	@$(PYTHON) -c 'import torch; exit(not torch.cuda.is_available())' \
+	    || { echo "make gpu needs an NVIDIA GPU, and $(PYTHON) has no PyTorch that sees one. No test has run." >&2; exit 1; }
+	$(PYTHON) -m pytest -ra -m gpu tests/torch/gpu tests/jax
 
 bench: $(call with,peers) ## time the rounds and update the docs; NAME=plain_loop, network, memory, clicks, many_ranks, durability, ddp or slow_worker measures that instead
 	$(BIN)/python -m benchmarks$(NAME:%=.%) --write
+
+recommender: $(call with,pytorch) .venv-torchrec/.ready ## compare a recommender's step with TorchRec's; needs Linux; see OPTIONS=--help
+	PYTHONPATH=.venv-torchrec $(BIN)/python -m benchmarks.recommender $(OPTIONS)
+
+# TorchRec's requirements would install the CUDA build of FBGEMM, so the list names what its CPU build needs.
+.venv-torchrec/.ready: | $(VENV)/.ready
+	$(BIN)/python -m pip install --quiet --no-deps --upgrade --target .venv-torchrec torchrec==1.8.0 fbgemm-gpu-cpu==1.8.0 \
+	    importlib-metadata iopath lightning-utilities mypy-extensions orjson portalocker pyre-extensions pyvers tensordict \
+	    torchmetrics tqdm typing-inspect zipp
+	touch $@
 
 kvstore: $(call with) .venv-mxnet/.ready ## compare pull and push with MXNet's KVStore; needs Linux on x86-64; see OPTIONS=--help
 	$(BIN)/python -m benchmarks.kvstore --mxnet .venv-mxnet/bin/python $(or $(OPTIONS),--quick)
@@ -189,4 +200,4 @@ formats: $(call with,test lint pytorch) ## renew the protocol's baseline, and wr
 	$(BIN)/python -m tests.formats $(if $(FORCE),--force)
 
 clean: ## remove what the other targets made, except the results in runs/
-	rm -rf $(VENV) .venv-oldest .venv-uv .venv-proto .venv-windows .venv-mxnet dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) .venv-oldest .venv-uv .venv-proto .venv-windows .venv-mxnet .venv-torchrec dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 import paramserver.torch
-from benchmarks.gpu.models import Dlrm, Transformer
+from benchmarks.torch_models import Dlrm, Transformer
 
 #: The first third is not timed.
 STEPS = 30

@@ -11,7 +11,7 @@ from torch.nn import functional  # noqa: E402
 from torch.utils.data import DataLoader  # noqa: E402
 
 import paramserver as ps  # noqa: E402
-from benchmarks.gpu.models import Transformer  # noqa: E402
+from benchmarks.torch_models import Transformer  # noqa: E402
 from paramserver.torch import connect  # noqa: E402
 from paramserver.torch.model.determinism import deterministic_on  # noqa: E402
 

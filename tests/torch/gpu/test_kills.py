@@ -10,7 +10,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 from torch import nn  # noqa: E402
 
-from benchmarks.gpu.models import Dlrm, Transformer  # noqa: E402
+from benchmarks.torch_models import Dlrm, Transformer  # noqa: E402
 from paramserver.torch import connect  # noqa: E402
 from tests.support.processes.servers import Servers  # noqa: E402
 from tests.support.processes.torch_ranks import Ranks, die, largest_difference, pause  # noqa: E402
