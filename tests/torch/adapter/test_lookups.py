@@ -211,6 +211,24 @@ def test_a_batch_of_validation_needs_one_pull_and_sees_the_latest_rows(job, pull
     assert counts == [3, 1, 1, 1, 1, 1]
 
 
+@pytest.mark.parametrize("has_gradient", [True, False])
+def test_the_columns_of_a_matrix_share_a_pull_without_a_batch_or_a_call_of_the_model(job, pulls, has_gradient):
+    model = nn.ModuleList(nn.Embedding(20, 2, sparse=True) for _ in range(3))
+    weights = [each.weight.detach().clone() for each in model]
+    counts = []
+    with connect(model, steps=3, learning_rate=0.1, **job) as run:
+        for step in run.steps():
+            for number in range(1 if has_gradient else 2):
+                pulls.clear()
+                ids = ids_of(2 * step + number) * 7 % 20
+                with torch.set_grad_enabled(has_gradient):
+                    for column, layer in enumerate(model):
+                        assert torch.equal(layer(ids[:, column]), weights[column][ids[:, column]])
+                counts.append(len(pulls))
+            run.push(samples=0)
+    assert counts == ([3, 1, 1] if has_gradient else [3, 1, 1, 1, 1, 1])
+
+
 def test_prefetched_rows_serve_any_part_of_their_ids_until_the_push(job, pulls):
     model = nn.Embedding(4, 1, sparse=True, _weight=torch.arange(4.0)[:, None])
     seen = []

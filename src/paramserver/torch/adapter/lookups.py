@@ -78,7 +78,7 @@ class TrainingLookups:
         self, name: str, function: Any, indices: Tensor, keys: Keys, options: Mapping[str, Any], zero_row: int | None
     ) -> Tensor:
         """Return the output of `embedding` or `embedding_bag`, and keep its gradient."""
-        lookup_id, found = self._rows.find(name, keys, is_training=True)
+        lookup_id, found = self._rows.find(name, indices, keys, is_training=True)
         bag = self._bags[lookup_id] = _bag_size(function, indices, options)
         if bag:
             ready = self._ready.pop(lookup_id, None)

@@ -76,7 +76,7 @@ class PulledRows:
         valid = {(name, 0): each[(each >= 0) & (each < self._sizes[name])] for name, each in keys.items()}
         self._prefetched |= {name: found for (name, _), found in self._pull_together(valid).items()}
 
-    def find(self, name: str, keys: Keys, is_training: bool) -> tuple[LookupId, Found]:
+    def find(self, name: str, indices: Tensor, keys: Keys, is_training: bool) -> tuple[LookupId, Found]:
         """Return the rows of a lookup. If they are missing, pull them with those of all expected lookups.
 
         Raises:
@@ -91,6 +91,12 @@ class PulledRows:
         check_range(name, keys, self._sizes[name])
         if (found := self._find_prefetched(name, keys)) is not None:
             return lookup, found
+        if (base := routes.new_base(indices)) is not None:
+            if lookup[1] and not (is_training or routes.has_batch):
+                # A validation that never calls the model itself has begun its next batch.
+                self._begin(False, [])
+                lookup, expected = routes.next_lookup(name), self._expected[False]
+            routes.offer_base(lookup, base)
         wanted = {each: guess for each, guess in routes.follow().items() if are_below(guess, self._sizes[each[0]])}
         if lookup in wanted and wanted[lookup].tobytes() == keys.tobytes():
             routes.confirm(lookup)

@@ -6,8 +6,6 @@ from typing import Any
 
 import torch
 
-from paramserver.models.examples import tree_map
-
 #: The name of an empty buffer. `Module.to` moves it, so it shows where the rest of the model is.
 _DEVICE_BUFFER = "_output_device"
 
@@ -22,7 +20,12 @@ def connect_to_device(layer: torch.nn.Module, device: torch.device) -> None:
 
 def _move_inputs(layer: torch.nn.Module, arguments: Any, named: Any) -> Any:
     # A stand-in takes ids from any device by itself.
-    return _moved((arguments, named), layer.weight.device) if isinstance(layer.weight, torch.Tensor) else None
+    if not isinstance(layer.weight, torch.Tensor):
+        return None
+    device = layer.weight.device
+    return tuple(_moved(each, device) for each in arguments), {
+        name: _moved(each, device) for name, each in named.items()
+    }
 
 
 def _move_output(layer: torch.nn.Module, _: Any, output: Any) -> Any:
@@ -30,5 +33,5 @@ def _move_output(layer: torch.nn.Module, _: Any, output: Any) -> Any:
     return None if marker.is_cpu else _moved(output, marker.device)
 
 
-def _moved(tree: Any, device: torch.device) -> Any:
-    return tree_map(lambda each: each.to(device) if isinstance(each, torch.Tensor) else each, tree)
+def _moved(value: Any, device: torch.device) -> Any:
+    return value.to(device) if isinstance(value, torch.Tensor) else value
