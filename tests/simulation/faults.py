@@ -330,6 +330,9 @@ class Faults:
         elif fault.kind in requests:
             self.count(fault.kind)
             world.client.start(requests[fault.kind]())
+        if user.life.job.task.options.get("rows"):
+            # A single read is seldom in progress when a row changes, so a client reads tables with every request.
+            world.client.start(user.keep_exporting())
 
     def _postpone_healing(self) -> None:
         self.last_at = now = self._clock.now

@@ -194,6 +194,11 @@ class User:
         world.promised(f"{self.job_id} is {status.state} at version {status.version}: {status.reason}")
         return status.state
 
+    async def keep_exporting(self) -> None:
+        """Read θ several times in a row."""
+        for _ in range(10):
+            await self.export()
+
     async def export(self) -> bool:
         """Read θ, and check that it is no older than was promised. Return False if it must be tried again."""
         oracle, promised, asked_at = self.oracle, self.oracle.promised_version, self._world.clock.now
