@@ -351,3 +351,15 @@ def test_arguments_that_cannot_be_searched_and_scripted_parts_are_left_alone(job
                 model["own"](torch.ones(()), ids, node).backward()
             run.push()
     assert model["own"].rows.weight.ravel()[:4].tolist() == [1, 0.5, 0.5, 1]
+
+
+def test_after_the_job_only_each_lookup_must_fit_in_a_read(job, monkeypatch):
+    monkeypatch.setattr("paramserver.pull_push.arrays.MAX_SELECTED_KEYS", 4)
+    model = nn.ModuleList(nn.Embedding(20, 2, sparse=True, device="meta") for _ in range(2))
+    with connect(model, steps=1, learning_rate=0.1, **job) as run:
+        for _ in run.steps():
+            run.push(samples=0)
+        with torch.no_grad():
+            batches = [torch.arange(8).view(4, 2).clone() for _ in range(2)]
+            rows = [[layer(ids[:, column]).tolist() for column, layer in enumerate(model)] for ids in batches]
+    assert rows[0] == rows[1]
