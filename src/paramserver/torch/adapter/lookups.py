@@ -99,7 +99,7 @@ class TrainingLookups:
         group, expected = self._rows.groups[lookup_id[0]], self._rows.expected
         alike = {lookup_id: found}
         # A table's later lookups may belong to other pieces of the batch, which need not fit in memory together.
-        for other in [(name, lookup_id[1]) for name in group.offsets] if expected else ():
+        for other in [(name, lookup_id[1]) for name in group.offsets]:
             each = expected.get(other)
             if each and each.rows is found.rows and self._bags.get(other) == bag and not each.keys.size % bag:
                 alike[other] = each
