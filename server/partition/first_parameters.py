@@ -152,7 +152,8 @@ def _receive_rows(draft: InitialInProgress, initial: pb.Initial, payload: memory
     if draft.tables is None:
         raise TensorError("the initial parameters hold rows of tables, but the job has no tables")
     has_state = bool(draft.state_names or draft.earlier_updates)
-    for rows in draft.tables.parse_rows(initial, payload, draft.arrived[initial.table], has_state).values():
+    if (parsed := draft.tables.parse_rows(initial, payload, draft.arrived[initial.table], has_state)) is not None:
+        _, rows = parsed
         draft.tables.insert(initial.table, *rows)
         draft.arrived[initial.table] += initial.count
         draft.row_bytes += rows.rows.nbytes

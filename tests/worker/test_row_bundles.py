@@ -14,6 +14,7 @@ from paramserver.wire.errors import TensorError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import Table, initial_rows
 from paramserver.worker.exchange.row_bundles import bundles_of
+from tests.support.storage.tables import rows_in
 
 TABLES = {f"t{number}": Table(dim, 1.0) for number, dim in enumerate([2, 1, 2, 2, 1, 2])}
 STORE = TableStore(Job.from_dict({"task": {"use": "m"}, "data": {"source": "d"}}), TABLES, total_steps=1)
@@ -40,9 +41,9 @@ def test_rows_travel_both_ways_whatever_the_blocks_and_duplicates(chosen, max_ro
         pulled |= bundle.split(rows)
     assert {name: each.tolist() for name, each in pulled.items()} == expected
     pushed = arriving.claim(0, 0, 0).parts(sum(each.size for each in keys.values()))
-    assert {f"t{number}": (own.tolist(), rows.tolist()) for number, (own, rows) in pushed.items()} == {
-        name: (each.tolist(), expected[name]) for name, each in keys.items() if each.size
-    }
+    assert sorted(rows_in(pushed)) == sorted(
+        (int(name[1:]), key, row) for name in keys for key, row in zip(keys[name], expected[name], strict=True)
+    )
 
 
 @pytest.mark.parametrize(

@@ -142,7 +142,7 @@ class CopyOnWriteView(TableVersion):
         """Return the stored rows for these unique keys, sorted by key; skip keys without a row."""
         with self._rows.lock:
             log = self._open_log()
-            indices = self._rows.find(keys)
+            indices, _ = self._rows.find(keys)
             is_unchanged = (indices >= 0) & (indices < self._count)
             is_unchanged[is_unchanged] = ~self._is_saved[indices[is_unchanged]]
             unchanged = TableRows(keys[is_unchanged], self._columns["rows"].gather(indices[is_unchanged]))

@@ -72,8 +72,8 @@ class RowStore:
             if (view := reference()) is not None:
                 view.save(indices)
 
-    def find(self, keys: Keys) -> RowIndices:
-        """Return the index of every key, shape (n,), or −1 where it is absent."""
+    def find(self, keys: Keys) -> tuple[RowIndices, RowIndices]:
+        """Return the index of every key, and where the absent keys are; see `KeyIndex.find`."""
         return self.index.find(self.keys.values, keys)
 
     def append(self, rows: Mapping[str, Array]) -> None:

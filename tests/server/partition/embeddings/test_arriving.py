@@ -9,11 +9,12 @@ import pytest
 
 from paramserver.server.partition.embeddings import arriving
 from paramserver.server.partition.embeddings.arriving import ArrivingRows
-from paramserver.server.partition.embeddings.tablestore import RowGradients, TableStore
+from paramserver.server.partition.embeddings.tablestore import TableStore
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import Table
+from tests.support.storage.tables import rows_in
 
 JOB = Job.from_dict({"task": {"use": "m"}, "data": {"source": "d"}})
 TABLES = TableStore(JOB, {"wide": Table(2), "narrow": Table(1)}, total_steps=1)
@@ -35,8 +36,8 @@ def send(
     rows.add(message, memoryview(payload), TABLES)
 
 
-def claim(rows: ArrivingRows, count: int, step: int = 3) -> RowGradients:
-    return rows.claim(shard=1, term=2, step=step).parts(count)
+def claim(rows: ArrivingRows, count: int, step: int = 3) -> list[Any]:
+    return rows_in(rows.claim(shard=1, term=2, step=step).parts(count))
 
 
 def test_the_chunks_of_every_table_are_put_together() -> None:
@@ -44,11 +45,7 @@ def test_the_chunks_of_every_table_are_put_together() -> None:
     send(rows, [-4, 1], [[1, 2], [3, 4]])
     send(rows, [5], [[5, 6]], offset=2)
     send(rows, [9], [7], table=1)
-    parts = claim(rows, 4)
-    assert {number: (keys.tolist(), values.tolist()) for number, (keys, values) in parts.items()} == {
-        0: ([-4, 1, 5], [[1, 2], [3, 4], [5, 6]]),
-        1: ([9], [[7]]),
-    }
+    assert claim(rows, 4) == [(0, -4, [1, 2]), (0, 1, [3, 4]), (0, 5, [5, 6]), (1, 9, [7])]
     with pytest.raises(TensorError, match="0 rows of tables came, the push names 4"):
         claim(rows, 4)
 
@@ -59,7 +56,7 @@ def test_rows_of_another_step_do_not_count() -> None:
     with pytest.raises(TensorError, match="0 rows of tables came"):
         claim(rows, 1, step=4)
     send(rows, [2], [[1, 2]], step=4)
-    assert claim(rows, 1, step=4)[0][0].tolist() == [2]
+    assert claim(rows, 1, step=4) == [(0, 2, [1, 2])]
 
 
 def test_duplicate_chunks_count_once() -> None:
@@ -68,11 +65,11 @@ def test_duplicate_chunks_count_once() -> None:
         send(rows, [1, 2], [[1, 2], [3, 4]])
     for _ in range(2):
         send(rows, [3], [[5, 6]], offset=2)
-    assert claim(rows, 3)[0][0].tolist() == [1, 2, 3]
+    assert [key for _, key, _ in claim(rows, 3)] == [1, 2, 3]
 
 
 def test_a_gradient_may_have_no_rows() -> None:
-    assert claim(ArrivingRows(), 0) == {}
+    assert claim(ArrivingRows(), 0) == []
 
 
 @pytest.mark.parametrize(

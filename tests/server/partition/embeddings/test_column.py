@@ -37,7 +37,7 @@ def test_removing_rows_keeps_the_others_across_blocks() -> None:
     store.append({"keys": keys, "touched": -keys})
     is_kept = np.random.default_rng(0).random(keys.size) < 0.7
     store.keep_only(is_kept)
-    indices = store.find(keys)
+    indices, _ = store.find(keys)
     assert store.count == np.count_nonzero(is_kept)
     np.testing.assert_array_equal(indices >= 0, is_kept)
     np.testing.assert_array_equal(store.columns["touched"].gather(indices[is_kept]), -keys[is_kept])

@@ -25,7 +25,9 @@ def test_the_index_finds_exactly_the_added_keys(batches: list[set[int]], strange
         index.add(column, start, start + len(new))
         places |= {key: start + number for number, key in enumerate(new)}
         asked = np.array([*places, *strange], np.int64)
-        assert index.find(column, asked).tolist() == [places.get(key, -1) for key in asked.tolist()]
+        found, absent = index.find(column, asked)
+        assert found.tolist() == [places.get(key, -1) for key in asked.tolist()]
+        assert absent.tolist() == [number for number, key in enumerate(asked.tolist()) if key not in places]
 
 
 def test_the_index_grows_and_is_rebuilt() -> None:
@@ -35,15 +37,15 @@ def test_the_index_grows_and_is_rebuilt() -> None:
     index = KeyIndex()
     for start in range(0, column.size, 7000):
         index.add(column, start, min(start + 7000, column.size))
-    np.testing.assert_array_equal(index.find(column, column), np.arange(column.size))
+    np.testing.assert_array_equal(index.find(column, column)[0], np.arange(column.size))
     # At most 16 bytes a key right after it has grown.
     assert index._slots.nbytes <= 16 * column.size
     index.rebuild(column, 1000)
-    found = index.find(column, column)
+    found, _ = index.find(column, column)
     np.testing.assert_array_equal(found[:1000], np.arange(1000))
     assert (found[1000:] == -1).all()
 
 
 def test_nothing_is_found_in_an_empty_index() -> None:
     # Values in a column beyond its last row are ignored.
-    assert KeyIndex().find(np.zeros(4, np.int64), np.array([0, 5])).tolist() == [-1, -1]
+    assert KeyIndex().find(np.zeros(4, np.int64), np.array([0, 5]))[0].tolist() == [-1, -1]

@@ -14,8 +14,8 @@ import pytest
 
 from paramserver.server.partition.embeddings import row_kernels
 from paramserver.server.partition.embeddings.eviction import EvictionLimits
+from paramserver.server.partition.embeddings.row_sums import RowChunk, sum_by_key
 from paramserver.server.partition.embeddings.rows import EmbeddingTable
-from paramserver.server.partition.embeddings.tablestore import sum_by_key
 from paramserver.server.partition.optimizers import StepInfo, make_optimizer
 from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.tensors import kernels
@@ -45,12 +45,12 @@ def train(table: Table, dtype: np.dtype[Any], limits: EvictionLimits) -> list[by
     seen = []
     for version in range(1, 30):
         parts = []
-        for _ in range(version % 5):
+        for _ in range(1 + version % 4):
             keys = np.unique(rng.choice(known, rng.integers(1, 1500)))
             values = rng.normal(size=(keys.size, table.dim)) * 10.0 ** rng.integers(-6, 6, size=(keys.size, 1))
             values[rng.random(values.shape) < 0.3] = -0.0
-            parts.append((keys, unaligned(values.astype(dtype))))
-        keys, total = sum_by_key(parts, table.dim, dtype)
+            parts.append(RowChunk({0: slice(0, keys.size)}, keys, unaligned(values.astype(dtype))))
+        _, keys, total = sum_by_key(parts)
         seen += [keys.tobytes(), total.tobytes()]
         rows.update(keys, total, StepInfo(version, 0.1))
         seen.append(rows.read(known).tobytes())

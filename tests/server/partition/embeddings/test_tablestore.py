@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.server.engine.events import GradientHeader
-from paramserver.server.partition.embeddings.tablestore import TableStore, sum_by_key
+from paramserver.server.partition.embeddings.row_sums import sum_by_key
+from paramserver.server.partition.embeddings.tablestore import TableStore
 from paramserver.server.partition.optimizers.optimizer import Array
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.update import CHUNK_BYTES
@@ -23,7 +24,7 @@ from paramserver.wire.tensors.embeddings import Table, initial_rows
 from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.tensors.partitions import partition_of
 from tests.support.oracles.scalar_optimizers import CASES, SCALAR
-from tests.support.storage.tables import current_contents
+from tests.support.storage.tables import chunk_of, current_contents, rows_in
 
 TABLE = Table(3, 0.5)
 KEYS = np.arange(-10, 20)
@@ -70,7 +71,7 @@ def test_a_table_whose_rows_are_all_pushed_has_the_bits_of_a_dense_tensor(
         headers = [header(s, 4 + s, max(0, version - 1 - s)) for s in shards]
         for shard in reversed(shards):
             gradient = rng.standard_normal(first.shape).astype(np.float32)
-            tables.hold(shard, {0: (KEYS, gradient)})
+            tables.hold(shard, [chunk_of({0: (KEYS, gradient)})])
             dense.hold_vector(shard, gradient.ravel())
         norm = dense.apply(version, version, headers)
         assert norm is None or norm > job.optimizer.clip_norm
@@ -96,7 +97,7 @@ def test_a_table_with_its_own_optimizer_follows_the_formula_with_delays_and_a_ch
         if version == 3:
             tables.change_settings(job.with_changes({"learning_rate": 7.0}), version)
         delay = (version - 1) % 3
-        tables.hold(0, {0: (KEYS[:1], np.full((1, 3), gradient))})
+        tables.hold(0, [chunk_of({0: (KEYS[:1], np.full((1, 3), gradient))})])
         tables.apply(version, version, [header(0, 1, version - 1 - delay)])
         rate = own["learning_rate"] * (min(1, version / 4) if is_scheduled else 1)
         gradients.append(gradient / (1 + delay) if case == "ftrl" else gradient)
@@ -113,28 +114,41 @@ def test_the_server_refuses_a_group_with_an_optimizer_for_a_dense_tensor() -> No
         Store(job, BUILT_IN, Layout([("w", (1,))], "float32"), [np.zeros(1, np.float32)], total_steps=9)
 
 
-@given(st.lists(st.sets(st.integers(0, 30), min_size=1), max_size=5), st.integers(0, 99))
-def test_rows_of_one_key_are_added_in_the_order_of_the_parts(chosen: list[set[int]], seed: int) -> None:
+@given(st.data(), st.sampled_from([[0, 1, 2**53 - 1], [0, 1, 2**53], [-(2**63), -1, 0, 2**63 - 1]]), st.integers(0, 99))
+def test_rows_of_one_table_and_key_are_added_in_the_order_of_the_chunks(data, keys, seed):
     rng = np.random.default_rng(seed)
-    parts = [
-        (np.array(sorted(keys)), (rng.standard_normal((len(keys), 2)) * 10.0 ** rng.integers(-3, 3)).astype(np.float32))
-        for keys in chosen
+    tables = st.dictionaries(st.sampled_from([0, 1, 1023]), st.sets(st.sampled_from(keys), min_size=1), min_size=1)
+    chunks = [
+        chunk_of(
+            {
+                number: (
+                    np.array(sorted(own)),
+                    np.float32(rng.standard_normal((len(own), 2)) * 10.0 ** rng.integers(6)),
+                )
+                for number, own in sorted(chosen.items())
+            }
+        )
+        for chosen in data.draw(st.lists(tables, min_size=1, max_size=5))
     ]
-    keys, total = sum_by_key(parts, 2, np.dtype(np.float32))
-    assert keys.tolist() == sorted(set().union(*chosen))
-    for key, found in zip(keys.tolist(), total, strict=True):
-        expected = np.zeros(2, np.float32)
-        for own, values in parts:
-            if key in own:
-                expected = expected + values[own.tolist().index(key)]
-        assert found.tolist() == expected.tolist()
+    expected = {}
+    for number, key, row in rows_in(chunks):
+        expected[number, key] = expected.get((number, key), 0) + np.float32(row)
+    assert rows_in([sum_by_key(chunks)]) == [(*place, row.tolist()) for place, row in sorted(expected.items())]
+
+
+def test_rows_expire_in_a_table_without_a_gradient():
+    store = TableStore(make_job(server={"table_max_age": 2}), {"t": TABLE, "u": TABLE}, 99)
+    for version in range(1, 20):
+        store.hold(0, [chunk_of({int(version > 1): (KEYS[:1], np.ones((1, 3), np.float32))})])
+        store.apply(version, version, [header(0, 1)])
+    assert store.counts == {"t": 0, "u": 1}
 
 
 def test_rows_without_a_gradient_are_unchanged() -> None:
     store = TableStore(make_job(), {"t": TABLE}, 9)
     before = read(store)
-    store.hold(0, {0: (KEYS[:2], np.ones((2, 3), np.float32))})
-    store.hold(1, {})
+    store.hold(0, [chunk_of({0: (KEYS[:2], np.ones((2, 3), np.float32))})])
+    store.hold(1, [])
     store.apply(1, 1, [header(0, 1), header(1, 1)])
     after = read(store)
     np.testing.assert_array_equal(after[2:], before[2:])
@@ -145,13 +159,14 @@ def test_rows_without_a_gradient_are_unchanged() -> None:
 def test_the_norm_is_that_of_the_gradient_over_all_tables() -> None:
     job = make_job(stop={"tolerance": 1e-6})
     store = TableStore(job, {"t": TABLE, "u": Table(1)}, 9)
-    store.hold(0, {0: (KEYS[:1], np.full((1, 3), 2.0, np.float32)), 1: (KEYS[:1], np.full((1, 1), 4.0, np.float32))})
+    wide, narrow = np.full((1, 3), 2.0, np.float32), np.full((1, 1), 4.0, np.float32)
+    store.hold(0, [chunk_of({0: (KEYS[:1], wide)}), chunk_of({1: (KEYS[:1], narrow)})])
     assert store.sum_up([header(0, 2)]) == [3 + 4]
 
 
 def test_a_policy_switch_discards_held_row_gradients() -> None:
     store = TableStore(make_job(), {"t": TABLE}, 9)
-    store.hold(0, {0: (KEYS, np.ones((KEYS.size, 3), np.float32))})
+    store.hold(0, [chunk_of({0: (KEYS, np.ones((KEYS.size, 3), np.float32))})])
     store.change_settings(make_job(train={"backup_workers": 1}), version=0)
     with pytest.raises(KeyError):
         store.apply(1, 1, [header(0, 1)])
@@ -183,10 +198,10 @@ def test_partitioned_tables_together_equal_the_table_of_one_server(partitions: i
         for shard in range(3):
             keys = np.unique(rng.integers(-50, 50, 12))
             gradient = rng.standard_normal((keys.size, 3)).astype(np.float32)
-            whole.hold(shard, {0: (keys, gradient)})
+            whole.hold(shard, [chunk_of({0: (keys, gradient)})])
             home = partition_of(keys, partitions)
             for number, part in enumerate(parts):
-                part.hold(shard, {0: (keys[home == number], gradient[home == number])})
+                part.hold(shard, [chunk_of({0: (keys[home == number], gradient[home == number])})])
         for store in (whole, *parts):
             store.apply(version, version, [header(s, 2) for s in range(3)])
     contents = [current_contents(part)["t"].as_rows() for part in parts]
