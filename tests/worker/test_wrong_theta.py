@@ -19,6 +19,7 @@ from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.shared_memory import AVAILABLE, MemoryOffer, SharedVector
 from paramserver.worker.exchange.gradient import Gradient
+from paramserver.worker.exchange.row_bundles import Bundle
 from paramserver.worker.exchange.server import Server
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.program_session import Event, ProgramSession, PullRows, Push, Request, Rows, Step
@@ -81,8 +82,8 @@ class Worker:
 
     async def next_request(self, step: Step) -> Request:
         if self._needs_rows and not isinstance(self.events[-1], Rows):
-            return PullRows({"t": np.array([7])})
-        return Push(await self._compute(), {}, step.version, 0.0)
+            return PullRows([Bundle(1, {"t": 0}, [0, 1], np.array([7]))])
+        return Push(await self._compute(), step.version, 0.0)
 
 
 @pytest.fixture(params=[JOB_FILE, PROGRAM], ids=["job file", "program"])

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from paramserver.wire.tensors.layout import Array
+from paramserver.worker.exchange.row_bundles import BundleRows
 
 
 @dataclass(slots=True)
@@ -18,8 +20,8 @@ class Gradient:
     denominator: float | None = None
     #: The tensors are already in the buffer for the push, times `scale`. `arrays` holds only table rows.
     is_packed: bool = False
-    #: Whether `DistinctKeys.gather` has already merged the table rows, and they are known to be finite.
-    is_gathered: bool = False
+    #: The gradients of distinct rows times `scale`, if they are ready to be sent. All values are then finite.
+    rows: Sequence[BundleRows] | None = None
 
     @property
     def scale(self) -> float:

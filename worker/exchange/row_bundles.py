@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import operator
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Mapping
-from itertools import accumulate, pairwise
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate, compress, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -38,10 +39,6 @@ class Bundle(NamedTuple):
         """Return a bundle of the keys at these ascending indices."""
         return Bundle(self.dim, self.tables, indices.searchsorted(self.bounds).tolist(), self.keys.take(indices))
 
-    def join(self, rows: Mapping[str, Array]) -> Array:
-        """Return the rows of all keys, shape (n, dim), given those of each table."""
-        return _concatenate([rows[name] for name in self.tables])
-
     def split(self, rows: Array) -> dict[str, Array]:
         """Return each table's view of the rows of all keys."""
         return {name: rows[start:stop] for name, (start, stop) in zip(self.tables, pairwise(self.bounds), strict=True)}
@@ -51,12 +48,16 @@ class Bundle(NamedTuple):
         numbers, bounds = [*self.tables.values()], self.bounds
         for rows in block_slices(self.keys.size, max_rows):
             first = bisect_right(bounds, rows.start) - 1
-            more = [
-                each for each in range(first + 1, bisect_left(bounds, rows.stop)) if bounds[each + 1] > bounds[each]
-            ]
-            counts = [min(bounds[each + 1], rows.stop) - bounds[each] for each in more]
-            tables = {"table": numbers[first], "more_tables": [numbers[each] for each in more], "more_counts": counts}
+            stop = bisect_left(bounds, rows.stop)
+            starts = bounds[first + 1 : stop]
+            counts = [*map(operator.sub, [*starts[1:], rows.stop], starts)]
+            more = [*compress(numbers[first + 1 : stop], counts)]
+            tables = {"table": numbers[first], "more_tables": more, "more_counts": [*filter(None, counts)]}
             yield Block(rows, tables, rows.start - bounds[first])
+
+
+#: A bundle, and a row for each of its keys, shape (n, dim).
+BundleRows = tuple[Bundle, Array]
 
 
 def bundles_of(tables: Mapping[str, Table], keys: Mapping[str, Keys]) -> list[Bundle]:
@@ -70,6 +71,16 @@ def bundles_of(tables: Mapping[str, Table], keys: Mapping[str, Keys]) -> list[Bu
         parts = [keys[name] for name in numbers]
         bundles.append(Bundle(dim, numbers, [0, *accumulate(map(len, parts))], _concatenate(parts)))
     return bundles
+
+
+def join_rows(tables: Mapping[str, Table], keys: Mapping[str, Keys], rows: Mapping[str, Array]) -> list[BundleRows]:
+    """Return `bundles_of` these keys with their rows, given those of each table."""
+    return [(each, _concatenate([rows[name] for name in each.tables])) for each in bundles_of(tables, keys)]
+
+
+def split_rows(bundles: Sequence[Bundle], rows: Sequence[Array]) -> dict[str, Array]:
+    """Return each table's view of the rows of these bundles."""
+    return {name: part for each, whole in zip(bundles, rows, strict=True) for name, part in each.split(whole).items()}
 
 
 def _concatenate(parts: list[Array]) -> Array:

@@ -23,10 +23,9 @@ from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import OUTAGE_LOG_DELAY_S
 from paramserver.wire.security.printable import make_printable
-from paramserver.wire.tensors.embeddings import tensor_names
+from paramserver.wire.tensors.embeddings import Keys, tensor_names
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of
-from paramserver.worker.exchange.embedding_rows import DistinctKeys
 
 log = logging.getLogger(__name__)
 
@@ -145,7 +144,7 @@ class Calls:
         pulled = self._call(lambda: assemble(self._control.Pull(request)))
         return pulled.theta, pulled.version
 
-    def read_rows(self, job: str, wanted: Mapping[str, DistinctKeys]) -> tuple[dict[str, Array], int]:
-        """Return the rows of the distinct keys by table, shape (n, dim), and their version."""
+    def read_rows(self, job: str, wanted: Mapping[str, Keys]) -> tuple[list[Array], int]:
+        """Return the rows of each table's distinct keys, shape (n, dim), and their version."""
         theta, version = self.read(job, select_rows(wanted))
-        return {name: theta[tensor_names(name)[1]] for name in wanted}, version
+        return [theta[tensor_names(name)[1]] for name in wanted], version

@@ -26,7 +26,7 @@ from paramserver.worker.reconnect import work
 RANK_IN_USE_HEARTBEATS = 2
 
 #: The session blocks its event loop this long for a request. Waking it through the loop would slow short steps down.
-_BLOCKING_WAIT_S = 0.01
+_BLOCKING_WAIT_S = 0.05
 
 #: The longest time that the session blocks its event loop while it waits for the server. Heartbeats wait meanwhile.
 _BLOCKING_RECEIVE_S = 0.05

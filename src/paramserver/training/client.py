@@ -121,7 +121,8 @@ class Client(ControlClient):
         from paramserver.pull_push.arrays import parse_row_keys, select_rows, spread_rows
 
         wanted = parse_row_keys(rows)
-        pulled, _ = self._pull(pb.PullRequest(job_id=job, best=best, selection=select_rows(wanted)))
+        selection = select_rows({table: each.keys for table, each in wanted.items()})
+        pulled, _ = self._pull(pb.PullRequest(job_id=job, best=best, selection=selection))
         return spread_rows(wanted, {table: pulled.theta[tensor_names(table)[1]] for table in wanted}), pulled.version
 
     def _pull_in_data_units(self, job: str, best: bool, file: str | Path | None) -> tuple[dict[str, Array], int]:

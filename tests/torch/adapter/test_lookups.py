@@ -7,6 +7,7 @@ import gc
 import warnings
 import weakref
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
@@ -20,7 +21,8 @@ from torch.utils.data import DataLoader  # noqa: E402
 import paramserver as ps  # noqa: E402
 from paramserver.torch import connect  # noqa: E402
 from paramserver.torch.adapter.routes import Routes  # noqa: E402
-from tests.support.processes.torch_ranks import largest_difference  # noqa: E402
+from tests.support.processes.servers import Servers  # noqa: E402
+from tests.support.processes.torch_ranks import Ranks, die, largest_difference, pause  # noqa: E402
 
 STEPS = 6
 
@@ -86,14 +88,13 @@ def ids_of(step):
 def pulls(monkeypatch):
     """Gets the names of the tables of each pull of rows."""
     made = []
-    pull = ps.Connection.pull
+    pull = ps.Connection._pull_bundles
 
-    def noting_pull(self, rows=None, **options):
-        if rows is not None:
-            made.append(sorted(rows))
-        return pull(self, rows, **options)
+    def noting_pull(self, bundles):
+        made.append(sorted(name for each in bundles for name, keys in each.split(each.keys).items() if keys.size))
+        return pull(self, bundles)
 
-    monkeypatch.setattr(ps.Connection, "pull", noting_pull)
+    monkeypatch.setattr(ps.Connection, "_pull_bundles", noting_pull)
     return made
 
 
@@ -118,6 +119,67 @@ def test_a_lookup_trains_as_in_pytorch_and_expecting_it_changes_no_bit(job, pull
     assert counts[2:STEPS] == (STEPS - 2) * [KINDS[kind][1]]
     assert largest_difference(models[0].state_dict(), plain.state_dict()) < 1e-5
     assert largest_difference(models[0].state_dict(), models[1].state_dict()) == 0
+
+
+def all_kinds_loop(job, has_faults=False):
+    models = nn.ModuleList(map(Model, KINDS))
+    with connect(models, steps=14, optimizer="adam", learning_rate=0.01, **job) as run:
+        for step in run.steps():
+            if has_faults and step == 3 + 6 * run.rank:
+                die(f"rank {run.rank}")
+            if has_faults and run.rank == 0 and step in (6, 12):
+                pause(f"step {step}")
+            sum(model(ids_of(2 * step + run.rank)) for model in models).backward()
+            run.push()
+    return models.state_dict()
+
+
+@pytest.mark.exhaustive
+def test_every_kind_of_lookup_keeps_its_bits_through_kills_of_ranks_and_servers(cluster, address):
+    expected = Ranks(cluster, address, all_kinds_loop, 2).results()[0]
+    servers = Servers(cluster, 2, keep=True)
+    ranks = Ranks(cluster, servers.addresses, all_kinds_loop, 2, has_faults=True)
+    for number, step in enumerate([6, 12]):
+        ranks.restart_when_killed(number)
+        ranks.when_paused(f"step {step}", partial(servers.kill, number))
+    assert [largest_difference(each, expected) for each in ranks.results()] == [0, 0]
+
+
+def test_a_table_that_the_loop_pulls_itself_may_lie_between_those_of_the_model(job):
+    model = Model("columns")
+    plain = copy.deepcopy(model)
+    plain(ids_of(0)).backward()
+    torch.optim.SGD(plain.parameters(), 0.05).step()
+    with connect(model, steps=1, learning_rate=0.05, tables={"aa": ps.Table(4)}, **job) as run:
+        for step in run.steps():
+            model(ids_of(step)).backward()
+            run.push()
+        assert not run.server.pull(rows={"aa": range(20)})["aa"].any()
+    assert largest_difference(model.state_dict(), plain.state_dict()) < 1e-6
+
+
+@pytest.mark.parametrize(("limit", "reads"), [(1000, 1), (160, 4), (32, 19)])
+def test_small_tables_come_back_in_one_read_and_large_ones_in_blocks(job, pulls, monkeypatch, limit, reads):
+    monkeypatch.setattr("paramserver.torch.adapter.tables.MAX_SELECTED_KEYS", limit)
+    model = Model("columns")
+    before = copy.deepcopy(model.state_dict())
+    with connect(model, steps=1, **job) as run:
+        for _ in run.steps():
+            for each in before.keys() - {"head.weight", "head.bias"}:
+                run._tables.weights[each].parameter.data.zero_()
+            run.push(samples=0)
+    assert len(pulls) == reads
+    assert largest_difference(model.state_dict(), before) == 0
+
+
+def test_a_gradient_of_rows_that_is_not_finite_names_its_table(job):
+    model = Model("columns")
+    with connect(model, steps=1, learning_rate=0.05, **job) as run:
+        for _ in run.steps():
+            (model.a(ids_of(0)) + torch.inf * model.b(ids_of(0))).sum().backward()
+            with pytest.raises(ps.ModelError, match=r"gradient 'b\.weight' holds inf"):
+                run.push()
+            run.push(samples=0)
 
 
 def test_ids_that_differ_from_the_expected_ones_get_their_own_rows(job):
@@ -353,8 +415,9 @@ def test_arguments_that_cannot_be_searched_and_scripted_parts_are_left_alone(job
     assert model["own"].rows.weight.ravel()[:4].tolist() == [1, 0.5, 0.5, 1]
 
 
-def test_after_the_job_only_each_lookup_must_fit_in_a_read(job, monkeypatch):
-    monkeypatch.setattr("paramserver.pull_push.arrays.MAX_SELECTED_KEYS", 4)
+def test_after_the_job_lookups_need_not_fit_in_one_read(job, monkeypatch):
+    for module in "arrays", "connection":
+        monkeypatch.setattr(f"paramserver.pull_push.{module}.MAX_SELECTED_KEYS", 3)
     model = nn.ModuleList(nn.Embedding(20, 2, sparse=True, device="meta") for _ in range(2))
     with connect(model, steps=1, learning_rate=0.1, **job) as run:
         for _ in run.steps():

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,17 +13,19 @@ from torch.nn import functional
 
 from paramserver.torch.adapter.pulled_rows import Found, PulledRows
 from paramserver.torch.adapter.routes import LookupId
-from paramserver.torch.adapter.row_gradients import IGNORED, Lookup, sum_gradients
+from paramserver.torch.adapter.row_gradients import IGNORED, Lookup, keep_gradients, sum_gradients
 from paramserver.torch.adapter.table_groups import Indices, TableGroup
 from paramserver.torch.model.embeddings.stand_in import call_with_rows
 from paramserver.wire.tensors.embeddings import Keys
-from paramserver.wire.tensors.layout import Array
+from paramserver.worker.exchange.row_bundles import BundleRows
 
 #: Every output begins at a multiple of this many bytes, as a new tensor would. Matrix products can round by alignment.
 _ALIGNMENT = 256
 
 #: An output needs an input that requires a gradient, or the backward pass would skip it.
 _ANCHOR = torch.empty(0, device="cpu", requires_grad=True)
+
+_unsafe_view = torch.ops.aten._unsafe_view.default
 
 
 class _KeepGradients(torch.autograd.Function):  # type: ignore[misc]
@@ -40,9 +41,7 @@ class _KeepGradients(torch.autograd.Function):  # type: ignore[misc]
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor | None) -> tuple[None, None, None]:
-        for lookup, gradient in zip(context.lookups, gradients, strict=True):
-            if gradient is not None:
-                lookup.add_gradient(gradient)
+        keep_gradients(context.lookups, gradients)
         return None, None, None
 
 
@@ -50,7 +49,6 @@ class _Ready(NamedTuple):
     """An output that was computed before its lookup was made."""
 
     found: Found
-    bag: int
     output: Tensor
     lookup: Lookup
 
@@ -58,8 +56,8 @@ class _Ready(NamedTuple):
 class TrainingLookups:
     """The lookups of a step that can get a gradient.
 
-    A call of PyTorch costs more than a small lookup. So the first lookup also computes those expected lookups that had
-    the same form in the last step.
+    A call of PyTorch costs more than a small lookup. So the first lookup also computes the expected ones, in the form
+    that they had in the last step.
     """
 
     def __init__(self, rows: PulledRows) -> None:
@@ -82,62 +80,64 @@ class TrainingLookups:
         bag = self._bags[lookup_id] = _bag_size(function, indices, options)
         if bag:
             ready = self._ready.pop(lookup_id, None)
-            if ready is None or ready.found is not found or ready.bag != bag:
-                ready = self._compute_alike(lookup_id, found, bag)
+            if ready is None or ready.found is not found or ready.lookup.bag != bag:
+                ready = self._compute_expected(lookup_id, found, bag)
             output, lookup = ready.output, ready.lookup
         else:
             output, lookup = _compute_alone(function, indices, options, found, lookup_id, self._rows.groups[name])
         for ignored in options.get("padding_idx"), zero_row:
             if ignored is not None:
-                lookup.outputs[keys == ignored] = IGNORED
+                lookup.ignore(ignored)
         self._made.append(lookup)
         # Give the loop a node of its own, for its hooks and for `backward(inputs=…)`. Unlike a view, it has no limits.
         shape = (*indices.shape, output.shape[-1]) if function is functional.embedding else output.shape
-        return torch.ops.aten._unsafe_view.default(output, shape)
+        return _unsafe_view(output, shape)
 
-    def _compute_alike(self, lookup_id: LookupId, found: Found, bag: int) -> _Ready:
+    def _compute_expected(self, lookup_id: LookupId, found: Found, bag: int) -> _Ready:
         group, expected = self._rows.groups[lookup_id[0]], self._rows.expected
-        alike = {lookup_id: found}
+        by_bag = {bag: {lookup_id: found}}
         # A table's later lookups may belong to other pieces of the batch, which need not fit in memory together.
-        for other in [(name, lookup_id[1]) for name in group.offsets]:
-            each = expected.get(other)
-            if each and each.rows is found.rows and self._bags.get(other) == bag and not each.keys.size % bag:
-                alike[other] = each
-        sizes = [each.keys.size // bag for each in alike.values()]
-        lookups = [
-            Lookup(other, group, each.keys, each.sorted_keys, np.arange(size).repeat(bag))
-            for (other, each), size in zip(alike.items(), sizes, strict=True)
-        ]
+        for other in [(name, lookup_id[1]) for name in group.offsets] if expected else ():
+            each, own_bag = expected.get(other), self._bags.get(other)
+            if each and own_bag and each.rows is found.rows and not each.keys.size % own_bag:
+                by_bag.setdefault(own_bag, {})[other] = each
+        lookups, founds = [], list[Found]()
+        for own_bag, alike in by_bag.items():
+            lookups += [Lookup(other, group, each.keys, each.sorted_keys, own_bag) for other, each in alike.items()]
+            founds += alike.values()
 
-        compute = partial(_sum_rows, found.rows, [each.places for each in alike.values()], bag)
-        for lookup, output in zip(lookups, _KeepGradients.apply(_ANCHOR, lookups, compute), strict=True):
-            self._ready[lookup.id] = _Ready(alike[lookup.id], bag, output, lookup)
+        def compute() -> Iterator[Tensor]:
+            for own_bag, alike in by_bag.items():
+                yield from _sum_rows(found.rows, [each.places for each in alike.values()], own_bag)
+
+        for each, output, lookup in zip(founds, _KeepGradients.apply(_ANCHOR, lookups, compute), lookups, strict=True):
+            self._ready[lookup.id] = _Ready(each, output, lookup)
         return self._ready.pop(lookup_id)
 
-    def gradient(self, dtype: torch.dtype) -> dict[str, tuple[Keys, Array]]:
-        """Return ascending keys and their gradients, for each table that a backward pass has reached."""
+    def gradient(self, dtype: torch.dtype) -> list[BundleRows]:
+        """Return the gradients of the rows that a backward pass has reached."""
         return sum_gradients(self._made, dtype)
 
 
 def look_up(function: Any, indices: Tensor, options: Mapping[str, Any], found: Found) -> Tensor:
     """Return what `embedding` or `embedding_bag` returns, without a gradient for the rows."""
     if function is functional.embedding:
-        return torch.embedding(found.rows, found.places.view(indices.shape))
+        return torch.embedding(found.rows, torch.from_numpy(found.places.reshape(indices.shape)).to(found.rows.device))
     return call_with_rows(function, indices, found.keys, found.rows, found.places, options)
 
 
-def _sum_rows(rows: Tensor, places: Sequence[Tensor], bag: int) -> Sequence[Tensor]:
-    """Return, for each tensor of places, the sums of the rows of each `bag` consecutive places."""
+def _sum_rows(rows: Tensor, places: Sequence[Indices], bag: int) -> Sequence[Tensor]:
+    """Return, for each array of places, the sums of the rows of each `bag` consecutive places."""
     multiple = _ALIGNMENT // math.gcd(_ALIGNMENT, rows.shape[1] * rows.itemsize)
     parts, sizes, wanted = [], list[int](), []
     for each in places:
         if gap := -(sizes[-1] if sizes else 0) % multiple:
-            parts.append(each.new_zeros(gap * bag))
+            parts.append(np.zeros(gap * bag, np.int64))
             sizes.append(gap)
         wanted.append(len(sizes))
         parts.append(each)
-        sizes.append(each.shape[0] // bag)
-    indices = parts[0] if len(parts) == 1 else torch.cat(parts)
+        sizes.append(each.size // bag)
+    indices = torch.from_numpy(parts[0] if len(parts) == 1 else np.concatenate(parts)).to(rows.device)
     if bag == 1:
         whole = rows.index_select(0, indices)
     else:
@@ -165,7 +165,7 @@ def _compute_alone(
 ) -> tuple[Tensor, Lookup]:
     keys = found.keys
     if (outputs := _bags_of(indices, options)) is not None:
-        lookup = Lookup(lookup_id, group, keys, found.sorted_keys, outputs)
+        lookup = Lookup(lookup_id, group, keys, found.sorted_keys, outputs=outputs)
         (output,) = _KeepGradients.apply(_ANCHOR, [lookup], lambda: [look_up(function, indices, options, found)])
         if options["mode"] == "mean":
             counted = outputs if options["padding_idx"] is None else outputs[keys != options["padding_idx"]]
@@ -173,10 +173,11 @@ def _compute_alone(
         return output, lookup
     # Keep the gradient of the distinct rows instead, and leave the rest to PyTorch.
     _, firsts, places = np.unique(keys, return_index=True, return_inverse=True)
-    lookup = Lookup(lookup_id, group, keys, found.sorted_keys, np.full(keys.size, IGNORED))
-    lookup.outputs[firsts] = np.arange(firsts.size)
-    (rows,) = _KeepGradients.apply(_ANCHOR, [lookup], lambda: [found.rows.index_select(0, found.places[firsts])])
-    return call_with_rows(function, indices, keys, rows, torch.from_numpy(places), options), lookup
+    outputs = np.full(keys.size, IGNORED)
+    outputs[firsts] = np.arange(firsts.size)
+    lookup = Lookup(lookup_id, group, keys, found.sorted_keys, outputs=outputs)
+    (rows,) = _KeepGradients.apply(_ANCHOR, [lookup], lambda: _sum_rows(found.rows, [found.places[firsts]], 1))
+    return call_with_rows(function, indices, keys, rows, places, options), lookup
 
 
 def _bags_of(indices: Tensor, options: Mapping[str, Any]) -> Indices | None:

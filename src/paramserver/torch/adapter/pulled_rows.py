@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -10,14 +11,15 @@ import torch
 from torch import Tensor
 
 from paramserver.torch.adapter.routes import LookupId, Routes, tensors_in
-from paramserver.torch.adapter.table_groups import SortedKeys, TableGroup, group_tables
-from paramserver.torch.model.embeddings.stand_in import are_below, check_range
+from paramserver.torch.adapter.table_groups import Indices, SortedKeys, TableGroup
+from paramserver.torch.model.embeddings.stand_in import check_range
 from paramserver.torch.model.embeddings.weights import SparseWeight
 from paramserver.wire.tensors.embeddings import Keys
 from paramserver.wire.tensors.layout import Array
+from paramserver.worker.exchange.row_bundles import Bundle
 
-#: Returns the rows of ascending keys, by table.
-Pull = Callable[[Mapping[str, Keys]], Mapping[str, Array]]
+#: Returns a new array with the rows of each bundle.
+Pull = Callable[[Sequence[Bundle]], Sequence[Array]]
 
 
 class Found(NamedTuple):
@@ -28,7 +30,7 @@ class Found(NamedTuple):
     #: All rows that one pull has brought for the table's group.
     rows: Tensor
     #: The index of each key's row.
-    places: Tensor
+    places: Indices
     #: The keys of all lookups that share `rows`, in the order of their ids; None if this one is not among them.
     sorted_keys: SortedKeys | None
 
@@ -36,8 +38,8 @@ class Found(NamedTuple):
 class PulledRows:
     """The rows that were pulled for the current step, or for the current call of the model between steps."""
 
-    def __init__(self, weights: Mapping[str, SparseWeight], devices: Mapping[str, torch.device], pull: Pull) -> None:
-        self.groups = group_tables(weights, devices)
+    def __init__(self, weights: Mapping[str, SparseWeight], groups: Mapping[str, TableGroup], pull: Pull) -> None:
+        self.groups = groups
         self._sizes = {name: len(weight.parameter) for name, weight in weights.items()}
         self._pull = pull
         #: Lookups with and without gradients have separate routes, because a loop may validate in any step.
@@ -97,13 +99,25 @@ class PulledRows:
                 self._begin(False, [])
                 lookup, expected = routes.next_lookup(name), self._expected[False]
             routes.offer_base(lookup, base)
-        wanted = {each: guess for each, guess in routes.follow().items() if are_below(guess, self._sizes[each[0]])}
+        wanted = self._without_invalid(routes.follow())
         if lookup in wanted and wanted[lookup].tobytes() == keys.tobytes():
             routes.confirm(lookup)
         else:
             routes.learn(lookup, keys)
         expected |= self._pull_together(wanted | {lookup: keys})
         return lookup, expected.pop(lookup)
+
+    def _without_invalid(self, guesses: dict[LookupId, Keys]) -> dict[LookupId, Keys]:
+        """Drop the guesses that have a key beyond their table."""
+        if not (filled := {lookup: keys for lookup, keys in guesses.items() if keys.size}):
+            return guesses
+        *starts, _ = accumulate([keys.size for keys in filled.values()], initial=0)
+        # A negative key is the largest as an unsigned number.
+        largest = np.maximum.reduceat(np.concatenate([*filled.values()]).view(np.uint64), starts)
+        for lookup, key in zip(filled, largest.tolist(), strict=True):
+            if key >= self._sizes[lookup[0]]:
+                del guesses[lookup]
+        return guesses
 
     def _find_prefetched(self, name: str, keys: Keys) -> Found | None:
         found = self._prefetched.get(name)
@@ -113,27 +127,23 @@ class PulledRows:
         places = found.sorted_keys.find(keys + self.groups[name].offsets[name])
         if places.size < keys.size:
             return None
-        return Found(keys, found.rows, torch.from_numpy(places).to(found.rows.device), None)
+        return Found(keys, found.rows, places, None)
 
     def _pull_together(self, wanted: Mapping[LookupId, Keys]) -> dict[LookupId, Found]:
-        """Pull in one round trip, and copy the rows and the places of each group to its device."""
+        """Pull in one round trip, and copy the rows of each group to its device."""
         members: dict[TableGroup, list[LookupId]] = {}
         for lookup in sorted(wanted):
             members.setdefault(self.groups[lookup[0]], []).append(lookup)
         sorted_keys = {group: group.sort([(each[0], wanted[each]) for each in own]) for group, own in members.items()}
-        names = {name for name, _ in wanted}
-        tables = {group: group.split(sorted_keys[group].distinct, names) for group in members}
-        pulled = self._pull({name: keys for own in tables.values() for name, (keys, _) in own.items()})
+        pulled = self._pull([group.bundle(each.distinct) for group, each in sorted_keys.items()])
         found = {}
-        for group, lookups in members.items():
-            parts = [pulled[name] for name in tables[group]]
-            values = parts[0] if len(parts) == 1 else np.concatenate(parts)
+        for (group, order), values in zip(sorted_keys.items(), pulled, strict=True):
             if group.zero_keys.size:
-                values[sorted_keys[group].find(group.zero_keys)] = 0
+                values[order.find(group.zero_keys)] = 0
             rows = torch.from_numpy(values).to(group.device, group.dtype)
-            places = torch.from_numpy(sorted_keys[group].places()).to(group.device)
-            for lookup, own in zip(
-                lookups, places.split_with_sizes([wanted[each].size for each in lookups]), strict=True
-            ):
-                found[lookup] = Found(wanted[lookup], rows, own, sorted_keys[group])
+            places, start = order.places(), 0
+            for lookup in members[group]:
+                keys = wanted[lookup]
+                found[lookup] = Found(keys, rows, places[start : start + keys.size], order)
+                start += keys.size
         return found

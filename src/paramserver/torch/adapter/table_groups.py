@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import pairwise, starmap
 from typing import NamedTuple
 
 import numpy as np
@@ -12,6 +11,7 @@ from numpy.typing import NDArray
 
 from paramserver.torch.model.embeddings.weights import SparseWeight
 from paramserver.wire.tensors.embeddings import Keys
+from paramserver.worker.exchange.row_bundles import Bundle
 
 Indices = NDArray[np.int64]
 
@@ -46,9 +46,14 @@ class SortedKeys(NamedTuple):
 
 
 class TableGroup:
-    """Tables whose rows have the same width, dtype and device. In the group's keys, one table follows another."""
+    """Tables whose rows have the same width, dtype and device. In the group's keys, one table follows another.
 
-    def __init__(self, weights: Mapping[str, SparseWeight], device: torch.device) -> None:
+    Args:
+        numbers: the number of each table in the layout. `weights` has that order.
+    """
+
+    def __init__(self, weights: Mapping[str, SparseWeight], numbers: Mapping[str, int], device: torch.device) -> None:
+        self._numbers = [(name, numbers[name]) for name in weights]
         first = next(iter(weights.values()))
         self.dim, self.dtype, self.device = first.table.dim, first.parameter.dtype, device
         self._limits = np.cumsum([0, *(len(each.parameter) for each in weights.values())], dtype=np.int64)
@@ -82,27 +87,32 @@ class TableGroup:
         (starts,) = is_first.nonzero()
         return SortedKeys(keys[starts], order, starts)
 
-    def split(self, keys: Keys, names: Iterable[str]) -> dict[str, tuple[Keys, slice]]:
-        """Return each named table's own keys, and their range among ascending keys of the group, in that order."""
-        if len(self.offsets) == 1:
-            return dict.fromkeys(self.offsets, (keys, slice(None)))
-        bounds = keys.searchsorted(self._limits)
-        own_keys = keys - self._limits[:-1].repeat(bounds[1:] - bounds[:-1])
-        wanted = set(names)
-        parts = zip(self.offsets, starmap(slice, pairwise(bounds.tolist())), strict=True)
-        return {name: (own_keys[part], part) for name, part in parts if name in wanted}
+    def bundle(self, keys: Keys) -> Bundle:
+        """Return ascending keys of the group as the keys of its tables."""
+        if len(self.offsets) == 1 or not keys.size:
+            return Bundle(self.dim, dict(self._numbers[:1]), [0, keys.size], keys)
+        # Leave out the tables before the first key and after the last, so that a single lookup is cheap among many.
+        after_first, stop = self._limits.searchsorted(keys[[0, -1]], "right").tolist()
+        limits = self._limits[after_first - 1 : stop + 1]
+        bounds = keys.searchsorted(limits)
+        own_keys = keys - limits[:-1].repeat(bounds[1:] - bounds[:-1])
+        return Bundle(self.dim, dict(self._numbers[after_first - 1 : stop]), bounds.tolist(), own_keys)
 
 
-def group_tables(weights: Mapping[str, SparseWeight], devices: Mapping[str, torch.device]) -> dict[str, TableGroup]:
-    """Return the group of each table."""
+def group_tables(
+    weights: Mapping[str, SparseWeight], devices: Mapping[str, torch.device], layout: Iterable[str]
+) -> dict[str, TableGroup]:
+    """Return the group of each table. `layout` has the names of all tables of the job, in their order."""
     members: dict[tuple[object, ...], dict[str, SparseWeight]] = {}
     rows = 0
     full_groups = 0
-    for name, weight in weights.items():
+    numbers = {name: number for number, name in enumerate(layout) if name in weights}
+    for name in numbers:
+        weight = weights[name]
         rows += len(weight.parameter)
         if rows > _MAX_GROUP_ROWS:
             rows = len(weight.parameter)
             full_groups += 1
         members.setdefault((weight.table.dim, weight.parameter.dtype, devices[name], full_groups), {})[name] = weight
-    groups = [TableGroup(each, devices[next(iter(each))]) for each in members.values()]
+    groups = [TableGroup(each, numbers, devices[next(iter(each))]) for each in members.values()]
     return {name: group for group in groups for name in group.offsets}

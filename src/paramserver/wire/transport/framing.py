@@ -80,16 +80,19 @@ def whole(message: Message) -> bytes:
     return message.whole() if isinstance(message, SplitMessage) else message
 
 
-def frame(header: TrainRequest | TrainResponse, payload: np.ndarray | None = None) -> Message:
-    """Encode a message with `payload` (C-contiguous, little-endian) as its field 15, without a copy if it is large."""
+def frame(header: TrainRequest | TrainResponse, payload: np.ndarray | None = None, prefix: bytes = b"") -> Message:
+    """Encode a message with `payload` (C-contiguous, little-endian) as its field 15, without a copy if it is large.
+
+    In that field, `prefix` comes before the payload.
+    """
     head = header.SerializeToString()
-    size = 0 if payload is None else payload.nbytes
+    size = 0 if payload is None else len(prefix) + payload.nbytes
     if payload is None or not size:
         return head
     length = _varint(size)
     if size >= _MIN_ALIGNED_BYTES:
         head += _FILLERS[-(len(head) + 1 + len(length)) % _ALIGNMENT]
-    head += _PAYLOAD_TAG_BYTE + length
+    head += _PAYLOAD_TAG_BYTE + length + prefix
     return SplitMessage(head, payload.data.cast("B")) if size >= _MIN_SPLIT_BYTES else b"".join((head, payload.data))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn, Self
 
@@ -31,11 +31,11 @@ _METADATA = frozenset(
 _uncompiled: dict[Callable[..., Any], Callable[..., Any]] = {}
 
 
-class StandIn(ABC):
+class StandIn:
     """The weight of an embedding whose rows are elsewhere.
 
     This is not a tensor, so no operation can compute with wrong values by accident. PyTorch passes every function that
-    gets it to `__torch_function__`.
+    gets it to `__torch_function__`. It is no `ABC`, which would slow down the checks of types in each of these calls.
     """
 
     requires_grad = True
@@ -69,7 +69,7 @@ class StandIn(ABC):
             options = {**options, "padding_idx": padding + len(self)}
         if indices.dtype not in (torch.int32, torch.int64):
             raise RuntimeError(f"the indices of {self._name} are {indices.dtype}; int64 or int32 is expected")
-        keys = indices.cpu().numpy().astype(np.int64, order="C").ravel()
+        keys = (indices if indices.is_cpu else indices.cpu()).numpy().astype(np.int64, order="C").ravel()
         return self._compute(function, indices, keys, options)
 
     @abstractmethod
@@ -128,17 +128,13 @@ class LocalStandIn(StandIn):
             places[is_stored] = stored_places
             rows = functional.pad(rows, (0, 0, 0, 1))
         rows = rows if indices.is_cpu else rows.to(indices.device)
-        return call_with_rows(function, indices, keys, rows, torch.from_numpy(places), options)
-
-
-def are_below(keys: Keys, limit: int) -> bool:
-    """Return whether all keys are at least 0, and less than the limit."""
-    return not keys.size or int(keys.view(np.uint64).max()) < limit
+        return call_with_rows(function, indices, keys, rows, places, options)
 
 
 def check_range(name: str, keys: Keys, size: int) -> None:
     """Raise `IndexError`, as PyTorch does, unless an embedding of this size has all keys."""
-    if not are_below(keys, size):
+    # A negative key is the largest as an unsigned number.
+    if keys.size and int(keys.view(np.uint64).max()) >= size:
         outside = keys[(keys < 0) | (keys >= size)]
         raise IndexError(f"index {outside[0]} is out of range for {name}, which has {size} rows")
 
@@ -148,7 +144,7 @@ def call_with_rows(
     indices: torch.Tensor,
     keys: Keys,
     rows: torch.Tensor,
-    places: torch.Tensor,
+    places: NDArray[np.int64],
     options: Mapping[str, Any],
 ) -> Any:
     """Call `embedding` or `embedding_bag` on the device of `rows`, in which `places` has the index of each key."""
@@ -158,7 +154,7 @@ def call_with_rows(
         padding = int(places[int(padded[0])]) if padded.size else None
     # A bag's offsets and weights may be on another device, like its ids.
     options = {name: each.to(rows.device) if isinstance(each, torch.Tensor) else each for name, each in options.items()}
-    renumbered = places.to(rows.device, indices.dtype).view(indices.shape)
+    renumbered = torch.from_numpy(places).to(rows.device, indices.dtype).view(indices.shape)
     return function(renumbered, rows, **{**options, "padding_idx": padding, "sparse": False})
 
 
