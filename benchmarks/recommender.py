@@ -12,6 +12,7 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from functools import partial
 from importlib.metadata import version
 from multiprocessing.connection import Connection
 from statistics import median
@@ -28,6 +29,7 @@ from benchmarks.page import ROOT, count, environment, number, table, write_betwe
 from benchmarks.torch_models import Dlrm, Factorisation, Recommender
 from benchmarks.usage import processor_s
 from paramserver.system.temporary import TemporaryFolder
+from paramserver.wire.transport import shared_memory
 
 RANKS = 2
 DENSE_RATE = 0.001
@@ -64,10 +66,32 @@ SHAPES = [
 ]
 
 
-def our_steps(model: Recommender, batches: Sequence[Any], rank: int, address: str, steps: int) -> Iterator[None]:
+class Way(NamedTuple):
+    """How a contestant trains."""
+
+    #: 0 for TorchRec.
+    servers: int
+    mode: str = "sync"
+    shares_memory: bool = True
+
+
+WAYS = {
+    "TorchRec, ms": Way(0),
+    "ratio, one server": Way(1),
+    "two servers": Way(2),
+    "one, without shared memory": Way(1, shares_memory=False),
+    "one, in `async`": Way(1, "async"),
+}
+
+
+def our_steps(
+    way: Way, model: Recommender, batches: Sequence[Any], rank: int, address: str, steps: int
+) -> Iterator[None]:
     """Train with `connect`, and yield before each step."""
+    shared_memory.AVAILABLE = way.shares_memory
     groups = [{"tensors": ["tables.*"], "name": "adagrad", "learning_rate": ROW_RATE}]
     settings: dict[str, Any] = {"optimizer": "adam", "learning_rate": DENSE_RATE, "groups": groups, "steps": steps}
+    settings["mode"] = way.mode
     with paramserver.torch.connect(model, address=address, name="job", rank=rank, workers=RANKS, **settings) as run:
         for step in run.steps():
             yield
@@ -107,12 +131,12 @@ def torchrec_steps(model: Recommender, batches: Sequence[Any], rank: int, addres
         optimizer.zero_grad()
 
 
-def run_rank(shape: Shape, rank: int, address: str, turns: int, pipe: Connection) -> None:
+def run_rank(shape: Shape, way: Way, rank: int, address: str, turns: int, pipe: Connection) -> None:
     """Train, and wait for the benchmark after each turn."""
     torch.set_num_threads(1)
     model = shape.build()
     batches = [[each.chunk(RANKS)[rank].clone() for each in model.batch(step, shape.batch)] for step in range(BATCHES)]
-    steps = torchrec_steps if address.startswith("file:") else our_steps
+    steps = partial(our_steps, way) if way.servers else torchrec_steps
     for step, _ in enumerate(steps(model, batches, rank, address, turns * shape.turn + 1)):
         if step % shape.turn == 0:
             pipe.send(None)
@@ -120,20 +144,20 @@ def run_rank(shape: Shape, rank: int, address: str, turns: int, pipe: Connection
 
 
 class Contestant:
-    """Two ranks with this many of our servers, or with TorchRec for 0."""
+    """Two ranks, and their servers."""
 
-    def __init__(self, shape: Shape, servers: int, turns: int, stack: ExitStack) -> None:
+    def __init__(self, shape: Shape, way: Way, turns: int, stack: ExitStack) -> None:
         self._turn = shape.turn
         before = set(psutil.Process().children(recursive=True))
-        if servers:
-            address = stack.enter_context(ps.LocalCluster(workers=0, servers=servers)).address
+        if way.servers:
+            address = stack.enter_context(ps.LocalCluster(workers=0, servers=way.servers)).address
         else:
             address = f"file://{stack.enter_context(TemporaryFolder())}/gloo"
         self._pipes = []
         for rank in range(RANKS):
             ours, theirs = multiprocessing.Pipe()
             process = multiprocessing.get_context("spawn").Process(
-                target=run_rank, args=(shape, rank, address, turns, theirs)
+                target=run_rank, args=(shape, way, rank, address, turns, theirs)
             )
             process.start()
             theirs.close()
@@ -159,7 +183,7 @@ class Contestant:
 def measure(shape: Shape, turns: int) -> list[str]:
     """Return a row of the table."""
     with ExitStack() as stack:
-        contestants = [Contestant(shape, servers, WARM_UP_TURNS + turns, stack) for servers in range(3)]
+        contestants = [Contestant(shape, way, WARM_UP_TURNS + turns, stack) for way in WAYS.values()]
         for _ in range(WARM_UP_TURNS):
             for each in contestants:
                 each.take_turn()
@@ -177,7 +201,7 @@ def main() -> None:
     parser.add_argument("--write", action="store_true", help="write the table into docs/performance.md")
     options = parser.parse_args()
     footer = f"PyTorch {torch.__version__}, TorchRec {version('torchrec')}; {environment()}"
-    head = ["model, width, batch", "TorchRec, ms", "ratio, one server", "ratio, two servers"]
+    head = ["model, width, batch", *WAYS]
     lines = [*table(head, [measure(shape, options.turns) for shape in SHAPES]), "", footer]
     print(*lines, sep="\n")
     if options.write:
