@@ -36,6 +36,12 @@ def weights_of(model, ids):
     return model.a(ids[:, 0])[:, :3].sigmoid()
 
 
+def lazy_gradients(model, ids):
+    """The later lookups get a gradient that autograd has only marked as negated, or as zero."""
+    first, second, third = (model.a(ids.repeat(1, 50)) for _ in range(3))
+    return (torch.complex(first, second).conj() * (1 + 2j)).real.mean(1) + third.sgn().mean(1)
+
+
 #: Each kind of lookup returns shape (n, 4), and needs this many pulls in a step.
 KINDS = {
     "columns": (lambda m, x: m.a(x[:, 0]) * m.b(x[:, -1].int()), 1),
@@ -47,6 +53,7 @@ KINDS = {
         lambda m, x: m.a(x[:, 0]) * m.a(x.repeat(1, 50)).mean(1) + m.means(x) * m.means(x.repeat(150, 1))[: len(x)],
         3,
     ),
+    "lazy gradients": (lazy_gradients, 3),
     "two widths": (lambda m, x: m.narrow(x[:, 0]) * m.a(x[:, 1]) + m.narrow(x[:, 2]), 1),
     "unused": (lambda m, x: m.a(x[:, 0]) * m.b(x[:, 1]).detach(), 1),
     "one id": (lambda m, x: m.a(x[:, 0]) * m.b(torch.tensor(3)), 2),

@@ -27,7 +27,7 @@ IGNORED = -(2**62)
 _MIN_SUMMED_VALUES = 1 << 14
 
 #: `embedding_bag` wakes PyTorch's threads for any sum, and they then spin for milliseconds. Smaller sums avoid it.
-_MIN_THREADED_VALUES = 1 << 16
+_MIN_THREADED_VALUES = 1 << 15
 
 
 @dataclass(slots=True)
@@ -137,7 +137,7 @@ def _sum_bags(rows: Tensor, indices: Indices, starts: Indices) -> Tensor:
     """Return the sum of the rows of each bag of indices. On every device, a bag is added up in its order."""
     if rows.is_cpu and 0 < indices.size * rows.shape[1] < _MIN_THREADED_VALUES:
         offsets = torch.from_numpy(np.append(starts, indices.size))
-        return torch.segment_reduce(torch.from_numpy(rows.numpy().take(indices, axis=0)), "sum", offsets=offsets)
+        return torch.segment_reduce(rows.index_select(0, torch.from_numpy(indices)), "sum", offsets=offsets)
     on_device = (torch.from_numpy(each).to(rows.device) for each in (indices, starts))
     return torch.embedding_bag(rows.contiguous(), *on_device)[0]
 
