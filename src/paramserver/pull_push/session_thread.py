@@ -39,7 +39,8 @@ class SessionThread:
         self, server: Server, job: Job, identity: WorkerIdentity, init: Mapping[str, Array] | None, timeout_s: float
     ) -> None:
         self._events: queue.SimpleQueue[Event | Exception] = queue.SimpleQueue()
-        self._requests: queue.SimpleQueue[tuple[Step, Request]] = queue.SimpleQueue()
+        #: None makes the session yield to its event loop.
+        self._requests: queue.SimpleQueue[tuple[Step, Request] | None] = queue.SimpleQueue()
         #: Wakes the session if it waits for a request in its event loop; otherwise None.
         self._wake: asyncio.Event | None = None
         self.identity = identity
@@ -75,7 +76,7 @@ class SessionThread:
         """Wait, in the session's thread, for a request about this step. Requests about earlier steps are dropped."""
         while True:
             try:
-                requested_step, request = self._requests.get(timeout=_BLOCKING_WAIT_S)
+                requested = self._requests.get(timeout=_BLOCKING_WAIT_S)
             except queue.Empty:
                 self._wake = asyncio.Event()
                 # Check again, because a request may have arrived before `_wake` was set.
@@ -83,8 +84,10 @@ class SessionThread:
                     await self._wake.wait()
                 self._wake = None
                 continue
-            if requested_step is step:
-                return request
+            if requested is None:
+                await asyncio.sleep(0)
+            elif requested[0] is step:
+                return requested[1]
 
     @property
     def is_waiting(self) -> bool:
@@ -117,6 +120,7 @@ class SessionThread:
             self._session.leave = pb.Leave(reason=reason)
         with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._task.cancel)
+        self._requests.put(None)
         self._thread.join()
 
 
