@@ -88,6 +88,7 @@ def test_the_deep_click_model_is_measured_on_its_files(capsys: pytest.CaptureFix
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the memory of processes from /proc")
+@pytest.mark.timeout(600)
 def test_every_phase_of_a_large_table_is_measured() -> None:
     results = phases.measure(ROOT, load.Load(200, "wide", "skewed"), phases.PHASES, limit_shares=None)
     assert {name: figures.get("failed") for name, figures in results.items()} == dict.fromkeys(phases.PHASES)

@@ -141,7 +141,8 @@ def all_kinds_loop(job, has_faults=False):
     return models.state_dict()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
+@pytest.mark.timeout(600)
 def test_every_kind_of_lookup_keeps_its_bits_through_kills_of_ranks_and_servers(cluster, address):
     expected = Ranks(cluster, address, all_kinds_loop, 2).results()[0]
     servers = Servers(cluster, 2, keep=True)

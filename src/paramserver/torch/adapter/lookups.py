@@ -97,7 +97,8 @@ class TrainingLookups:
         group, expected = self._rows.groups[lookup_id[0]], self._rows.expected
         by_bag = {bag: {lookup_id: found}}
         # A table's later lookups may belong to other pieces of the batch, which need not fit in memory together.
-        for other in [(name, lookup_id[1]) for name in group.offsets] if expected else ():
+        others = [(name, lookup_id[1]) for name in group.offsets] if expected else []
+        for other in others:
             each, own_bag = expected.get(other), self._bags.get(other)
             if each and own_bag and each.rows is found.rows and not each.keys.size % own_bag:
                 by_bag.setdefault(own_bag, {})[other] = each
