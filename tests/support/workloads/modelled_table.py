@@ -43,5 +43,5 @@ class ModelledTable:
         self.table.update(keys, self.rng.standard_normal((keys.size, 3), np.float32), StepInfo(*info))
         self.rows.update(zip(keys.tolist(), self.table.read(keys).tolist(), strict=True))
         known = np.array([*self.rows])
-        for key in known[self.table._store.find(known) < 0].tolist():
+        for key in known[self.table._store.find(known)[0] < 0].tolist():
             del self.rows[key]
