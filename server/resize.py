@@ -36,7 +36,7 @@ def resize(state: Path, partitions: int, load: Loader) -> None:
     with ExitStack() as stack:
         directories = [stack.enter_context(closing(StateDirectory(folder))) for folder in folders_of(state, before)]
         snapshots = newest_common_state(directories, directories[0].pop_newest(), load)
-        if snapshots and snapshots[0].version < directories[0].saved_version:
+        if snapshots and snapshots[0].version < directories[0].snapshots.saved_version:
             # Replacing the folders would delete the intact parts of the later version.
             raise StateError(
                 f"{state} cannot be repartitioned, because part of its newest snapshot is damaged or missing; "
@@ -71,7 +71,7 @@ def newest_common_state(directories: Sequence[StateDirectory], newest: Snapshot 
     snapshots = [first]
     assert first.engine is not None
     for partition, directory in enumerate(directories[1:], start=1):
-        if (saved := directory.newest(version)) is not None and _is_complete(saved, first):
+        if (saved := directory.restorable.newest(version)) is not None and _is_complete(saved, first):
             # Use the file as it is, because restoring it would load its tables into memory.
             check_partition(saved, first.job, partition)
             snapshots.append(saved)
@@ -84,7 +84,7 @@ def newest_common_state(directories: Sequence[StateDirectory], newest: Snapshot 
 
 def _common_version(directories: Sequence[StateDirectory], newest: Snapshot | None) -> int | None:
     ranges_by_server = [
-        [(reach.version, reach.last) for reach in directory.restorable_ranges()] for directory in directories
+        [(reach.version, reach.last) for reach in directory.restorable.ranges()] for directory in directories
     ]
     # The first server saves last, so parameters count as saved only once it has them.
     if not ranges_by_server[0] and (newest is not None or not any(ranges_by_server)):

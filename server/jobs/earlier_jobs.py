@@ -50,7 +50,7 @@ class EarlierJobs:
             StateError: if that fails.
         """
         if self._directory is not None:
-            await asyncio.get_running_loop().run_in_executor(None, self._directory.remove_finished, job_id)
+            await asyncio.get_running_loop().run_in_executor(None, self._directory.results.remove, job_id)
 
     @asynccontextmanager
     async def reusing_id(self, job_id: str) -> AsyncIterator[None]:
@@ -91,7 +91,7 @@ class EarlierJobs:
         """Return this server's last snapshot of an earlier job; None if it is missing or damaged."""
         if self._directory is None or (record := self._job_list.get(job_id)) is None:
             return None
-        saved = await asyncio.to_thread(self._directory.read_finished, job_id)
+        saved = await asyncio.to_thread(self._directory.results.read, job_id)
         if saved is None or saved.engine is None or saved.engine.phase is Phase.TRAIN:
             return saved
         # The result from before an extension must not pass for the last one.
@@ -114,14 +114,14 @@ class EarlierJobs:
         if directory is None or record is None or record.end is None:
             return ""
         local = await self._read_local(job_id)
-        results = await asyncio.to_thread(directory.results)
+        results = await asyncio.to_thread(directory.results.by_job)
         # A file with a damaged header is listed under its own name, and may belong to any job.
         unknown = [files[-1] for name, files in results.items() if name == files[-1].name and record.has_trained]
         if local is None and (files := results.get(job_id, unknown)):
             return f"its last snapshot in {files[-1].parent} is damaged or missing; nothing was deleted. Restore it"
         self._followers.check()
         parts = await asyncio.gather(*(remote.finished(job_id) for remote in self._followers.remotes))
-        if local is None and not directory.retention_by_job.get(job_id, False):
+        if local is None and not directory.results.retention_by_job.get(job_id, False):
             # The result has expired. The followers delete their parts when the next job starts.
             return ""
         versions = [0 if part is None else part.version for part in (local, *parts)]

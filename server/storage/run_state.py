@@ -36,7 +36,7 @@ def replace_state(state: Path, snapshots: Sequence[Snapshot], name: str = "") ->
         new.mkdir(mode=0o700)
         for folder, snapshot in zip(folders_of(new, len(snapshots)), snapshots, strict=True):
             with closing(StateDirectory(folder)) as directory:
-                directory.begin(snapshot)
+                directory.snapshots.begin(snapshot)
                 if snapshot is snapshots[0]:
                     write_name(directory, snapshot, name)
         state.rename(old)

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from paramserver.server.storage.state_directory import Saved, StateDirectory, Written
+from paramserver.server.storage.job_folder import Saved, Written
+from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.files import snapshot_files
 from paramserver.snapshots.snapshot import Snapshot
 
@@ -43,19 +44,19 @@ class SnapshotWriter:
         self._last: _Last | None = None
 
     def write_pending(self, snapshot: Snapshot, is_cancelled: Callable[[], bool]) -> Pending:
-        """Like `StateDirectory.write_pending`, but write nothing if the snapshot is on disk already."""
+        """Like `JobFolder.write_pending`, but write nothing if the snapshot is on disk already."""
         fingerprint = snapshot.fingerprint
         last = self._last
         if last is not None and last.fingerprint == fingerprint and last.status == self._status(last.saved.file):
             snapshot.release()
             return Pending(fingerprint, last.saved)
-        return Pending(fingerprint, self._directory.write_pending(snapshot, is_cancelled))
+        return Pending(fingerprint, self._directory.snapshots.write_pending(snapshot, is_cancelled))
 
     def save(self, snapshot: Snapshot, common: int | None, pending: Pending) -> Saved:
-        """Complete a snapshot; see `StateDirectory.save`."""
+        """Complete a snapshot; see `JobFolder.save`."""
         if isinstance(pending.file, Saved):
             return pending.file
-        saved = self._directory.save(snapshot, common, pending.file)
+        saved = self._directory.snapshots.save(snapshot, common, pending.file)
         status = self._status(saved.file)
         self._last = None if status is None else _Last(saved, pending.fingerprint, status)
         return saved
@@ -64,7 +65,9 @@ class SnapshotWriter:
         """Return None unless a restart would continue from this file."""
         try:
             stat = file.stat()
-            is_newest = file == self._directory.newest_file and snapshot_files(self._directory.path)[-1:] == [file]
+            is_newest = file == self._directory.snapshots.newest_file and snapshot_files(self._directory.path)[-1:] == [
+                file
+            ]
         except OSError:
             return None
         return (stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns) if is_newest else None

@@ -396,7 +396,7 @@ def test_a_snapshot_continues_on_another_number_of_servers_with_the_same_bits(
     loop = OneLoop(tmp_path / "after", "stream", after, faults)
     for server, snapshot in zip(loop.servers, repartition(saved, after), strict=True):
         with closing(StateDirectory(server.state)) as directory:
-            directory.begin(snapshot)
+            directory.snapshots.begin(snapshot)
     outcome = asyncio.run(loop.train(make_job(feature, after), workers))
     assert outcome == reference(number)
     assert loop.first_step == saved[0].finished_steps

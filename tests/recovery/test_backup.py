@@ -54,7 +54,7 @@ def restorable_version(backup: Path) -> int:
     ranges = []
     for state in states_in(backup):
         with closing(StateDirectory(state)) as directory:
-            ranges.append([(reach.version, reach.last) for reach in directory.restorable_ranges()])
+            ranges.append([(reach.version, reach.last) for reach in directory.restorable.ranges()])
     return newest_common_version(ranges) or 0
 
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.server.storage.state_directory import PARTIAL_FILE
+from paramserver.server.storage.locked_folder import PARTIAL_FILE
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.tensors.embeddings import read_rows

@@ -24,14 +24,14 @@ def forge(folder: Path, part: str) -> None:
         snapshot = directory.pop_newest()
         assert snapshot is not None
         if part == "log":
-            record, _ = next(records(snapshot.version, segments(folder, directory.tag)))
-            name = SegmentName(99, directory.tag, snapshot.version, bytes(8))
+            record, _ = next(records(snapshot.version, segments(folder, directory.snapshots.tag)))
+            name = SegmentName(99, directory.snapshots.tag, snapshot.version, bytes(8))
             pieces = [*opening(name, CHANGES, 0), *encode(name.segment_id, record, 0)]
             (folder / str(name)).write_bytes(b"".join(pieces))
         elif part == "snapshot":
-            directory.save(replace(snapshot, changes=CHANGES))
+            directory.snapshots.save(replace(snapshot, changes=CHANGES))
         else:
-            directory.begin(Snapshot("other", snapshot.job, changes=CHANGES))
+            directory.snapshots.begin(Snapshot("other", snapshot.job, changes=CHANGES))
 
 
 @pytest.mark.parametrize("part", PARTS)

@@ -33,10 +33,9 @@ from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.rpc import control_service as control
 from paramserver.server.rpc import partition_service as partition
 from paramserver.server.rpc import training_service as training
+from paramserver.server.storage import locked_folder, state_directory, wal_writer
 from paramserver.server.storage import snapshot as snapshot_format
-from paramserver.server.storage import state_directory as snapshots
 from paramserver.server.storage import wal as log
-from paramserver.server.storage import wal_writer
 from paramserver.snapshots import files, newest, snapshot
 from paramserver.system import disk
 from paramserver.system.mapped_files import row_blocks
@@ -181,7 +180,7 @@ def surroundings(
         put(Job, "from_json", staticmethod(texts.read))
         put(Job, "from_dict", staticmethod(texts.parse))
         put(Job, "to_json", lambda job: texts.write(job))
-        for module in (snapshots, log, wal_writer, disk):
+        for module in (locked_folder, state_directory, log, wal_writer, disk):
             put(module, "os", Os(rng))
         for module in (followers, partition):
             put(module, "os", SimpleNamespace(urandom=rng.randbytes))
@@ -207,7 +206,7 @@ def surroundings(
         put(partition, "HEARTBEAT_INTERVAL_S", HEARTBEAT_INTERVAL_S)
         put(jobs, "gc", SimpleNamespace(collect=lambda: 0))
         put(disk, "fcntl", Flock())
-        for module in (snapshots, newest):
+        for module in (locked_folder, newest):
             put(module, "create", lambda path, _mode: path.open("wb"))
         put(files, "os", SimpleNamespace(path=SimpleNamespace(lexists=lambda path: path.exists())))
         # Some errors name the process.

@@ -17,7 +17,8 @@ from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.embeddings import rows
 from paramserver.server.partition.embeddings.rows import EmbeddingTable
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.state_directory import StateDirectory, Written
+from paramserver.server.storage.job_folder import JobFolder, Written
+from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import Unreachable
 from tests.simulation.table import Rows
 from tests.simulation.views import ObservedView
@@ -96,7 +97,7 @@ class Situations:
     def watching(self, broken: list[str]) -> Iterator[None]:
         """Observe the views, the snapshots and the recovery of all servers. Views add their violations to `broken`."""
         counts = self.counts
-        write_pending = StateDirectory.write_pending
+        write_pending = JobFolder.write_pending
         reuse_rows_of = EmbeddingTable.reuse_rows_of
         local_ranges = rollback._local_ranges
 
@@ -118,7 +119,7 @@ class Situations:
 
         with (
             patch.object(rows, "CopyOnWriteView", type("View", (ObservedView,), {"counts": counts, "broken": broken})),
-            patch.object(StateDirectory, "write_pending", count_cancellation),
+            patch.object(JobFolder, "write_pending", count_cancellation),
             patch.object(EmbeddingTable, "reuse_rows_of", count_takeover),
             patch.object(rollback, "_local_ranges", count_check),
         ):

@@ -308,7 +308,7 @@ def test_a_snapshot_that_only_a_follower_has_does_not_close_a_gap_in_its_log() -
         assert user.oracle.promised_version == 1
         # If its log claimed more, the follower could refuse to start.
         directory, claimed = follower.jobs.directory, []
-        follower.process.run(lambda: claimed.append(acknowledged(segments(directory.path, directory.tag))))
+        follower.process.run(lambda: claimed.append(acknowledged(segments(directory.path, directory.snapshots.tag))))
         assert claimed == [1]
         first.disk_fault = None
         assert await user.watch() == "done"
@@ -325,7 +325,7 @@ def test_a_saved_result_can_be_read_before_a_follower_reports_that_its_log_has_r
         # The follower cannot log the last update, but then saves the result.
         errors = [errno.ENOSPC]
         follower.disk_fault = lambda _operation: errors.pop() if errors else 0
-        await until(lambda: world.coordinator.directory.has_snapshot(STEPS))
+        await until(lambda: world.coordinator.directory.snapshots.has_snapshot(STEPS))
         follower.process.stop()
         world.clock.at(world.clock.now + 1.0, None, follower.process.resume)
         assert await user.watch() == "done"

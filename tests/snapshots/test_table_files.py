@@ -69,7 +69,7 @@ def test_a_job_continues_with_the_same_bits_from_mapped_and_divided_files(
     snapshot = trained(beginning(job_of("tables", 4)))
     treat_all_as_large(monkeypatch)
     with opened(tmp_path / "state") as directory:
-        mapped, _ = read_snapshot(directory.save(snapshot).file)
+        mapped, _ = read_snapshot(directory.snapshots.save(snapshot).file)
     assert mapped is not None
     assert mapped.parameters is not None
     assert all(is_mapped(as_contents(table).rows) for table in mapped.parameters.tables.values())

@@ -276,12 +276,12 @@ def test_the_secret_is_erased_from_the_archive_and_after_a_crash(tmp_path: Path)
         return [file for file in tmp_path.rglob("*.safetensors") if done.secret.hex().encode() in file.read_bytes()]
 
     with closing(StateDirectory(tmp_path)) as directory:
-        directory.begin(stopped)
-        directory.begin(Snapshot("another", make_job()))
-        directory.begin(stopped)
+        directory.snapshots.begin(stopped)
+        directory.snapshots.begin(Snapshot("another", make_job()))
+        directory.snapshots.begin(stopped)
         kept = {file: file.read_bytes() for file in files_with_secret()}
         assert len(kept) == 2
-        directory.save(done)
+        directory.snapshots.save(done)
     assert not files_with_secret()
     # As if the server had died right after it wrote the last snapshot.
     for file, content in kept.items():

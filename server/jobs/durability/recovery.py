@@ -41,7 +41,7 @@ def read_version(directory: StateDirectory, version: int, load: Loader) -> Snaps
     Raises:
         StateError: if they do not lead to this version.
     """
-    if (snapshot := directory.newest(version)) is not None:
+    if (snapshot := directory.restorable.newest(version)) is not None:
         snapshot = replay_log(directory, snapshot, load, version)
     if snapshot is None or snapshot.version != version:
         raise StateError(f"version {version} of the job can no longer be read from {directory.path}")
@@ -57,7 +57,7 @@ def replay_log(directory: StateDirectory, snapshot: Snapshot, load: Loader, unti
     Raises:
         StateError: if the log cannot be read.
     """
-    return note_fallback(_replayed(directory, snapshot, load, until), directory.saved_version)
+    return note_fallback(_replayed(directory, snapshot, load, until), directory.snapshots.saved_version)
 
 
 def note_fallback(snapshot: Snapshot, saved_version: int) -> Snapshot:
@@ -79,7 +79,7 @@ def _replayed(directory: StateDirectory, snapshot: Snapshot, load: Loader, until
     # During the replay, the clock shows the elapsed training time.
     now = snapshot.engine.elapsed_s
     controller: Controller | None = None
-    for record, changes in records(snapshot.version, segments(directory.path, directory.tag), until):
+    for record, changes in records(snapshot.version, segments(directory.path, directory.snapshots.tag), until):
         # Restoring copies θ, so skip it if the log is empty.
         controller = controller or Controller(snapshot, {}, lambda: now, 0, load)  # noqa: B023 (the clock follows `now`)
         now = record.elapsed_s

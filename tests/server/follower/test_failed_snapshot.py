@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.server.storage.state_directory import PARTIAL_FILE, StateDirectory, Written
+from paramserver.server.storage.job_folder import JobFolder, Written
+from paramserver.server.storage.locked_folder import PARTIAL_FILE
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError, Unreachable
 from paramserver.wire.job.schema import Job
@@ -62,7 +63,7 @@ def test_a_follower_without_memory_does_not_block_later_snapshots(
     async def scenario() -> None:
         async with training(tmp_path, monkeypatch) as servers:
             with monkeypatch.context() as patch:
-                patch.setattr(servers._directories[1], step, no_memory)
+                patch.setattr(servers._directories[1].snapshots, step, no_memory)
                 await fails_to_save(servers, tmp_path)
             assert (await servers.coordinator.persistence.save()).version > 0
 
@@ -80,7 +81,7 @@ def test_the_coordinator_gives_up_its_file_if_a_follower_fails(
         assert may_fail.wait(DEADLINE_S)
         no_memory()
 
-    def write(directory: StateDirectory, snapshot: Snapshot, is_cancelled: Callable[[], bool]) -> Written:
+    def write(directory: JobFolder, snapshot: Snapshot, is_cancelled: Callable[[], bool]) -> Written:
         def wait_for_the_failure() -> bool:
             assert (directory.path / PARTIAL_FILE).exists()
             may_fail.set()
@@ -88,9 +89,7 @@ def test_the_coordinator_gives_up_its_file_if_a_follower_fails(
             return True
 
         try:
-            written = StateDirectory.write_pending(
-                directory, snapshot, is_cancelled if is_written else wait_for_the_failure
-            )
+            written = JobFolder.write_pending(directory, snapshot, is_cancelled if is_written else wait_for_the_failure)
         except Unreachable:
             outcomes.append("cancelled")
             raise
@@ -103,8 +102,8 @@ def test_the_coordinator_gives_up_its_file_if_a_follower_fails(
             coordinator, follower = servers._directories
             assert coordinator is not None
             with monkeypatch.context() as patch:
-                patch.setattr(coordinator, "write_pending", partial(write, coordinator))
-                patch.setattr(follower, "write_pending", fail)
+                patch.setattr(coordinator.snapshots, "write_pending", partial(write, coordinator.snapshots))
+                patch.setattr(follower.snapshots, "write_pending", fail)
                 await fails_to_save(servers, tmp_path)
             assert outcomes == ["written" if is_written else "cancelled"]
             assert (await servers.coordinator.persistence.save()).version > 0

@@ -179,23 +179,23 @@ def test_a_version_is_durable_when_it_is_on_all_disks(tmp_path: Path) -> None:
 
 
 def kept(directory: StateDirectory) -> list[int]:
-    return [found.version for found in directory.restorable_ranges()]
+    return [found.version for found in directory.restorable.ranges()]
 
 
 def test_the_snapshot_that_leads_to_the_common_version_is_kept(tmp_path: Path) -> None:
     directory = StateDirectory(tmp_path / "state")
     for version in (4, 6):
-        directory.save(snapshot(version))
+        directory.snapshots.save(snapshot(version))
     # All servers rolled back to version 9 through their logs.
-    directory.save(snapshot(12), common=9)
+    directory.snapshots.save(snapshot(12), common=9)
     assert kept(directory) == [12, 6, 4]
-    directory.confirm()
+    directory.snapshots.confirm()
     assert kept(directory) == [12, 6]
     # While the coordinator cannot write, the follower's attempts do not pile up.
     for version in (13, 14, 15):
-        directory.save(snapshot(version), common=12)
+        directory.snapshots.save(snapshot(version), common=12)
         assert kept(directory) == [version, 12, 6]
-    directory.confirm()
+    directory.snapshots.confirm()
     assert kept(directory) == [15, 12]
     directory.close()
 
@@ -204,20 +204,20 @@ def test_a_follower_returns_to_the_snapshot_with_the_best_theta_of_its_coordinat
     directory, saved = StateDirectory(tmp_path / "state"), snapshot(6)
     for best in (3, 6):
         parameters = replace(saved.parameters, best=Frozen(best, saved.parameters.theta, {}))
-        directory.save(replace(saved, parameters=parameters), common=6)
+        directory.snapshots.save(replace(saved, parameters=parameters), common=6)
     for wanted, restored in ((2, 6), (6, 6), (3, 3)):
-        directory.return_to_best(6, wanted)
-        assert directory.newest(6).parameters.best.version == restored
+        directory.restorable.return_to_best(6, wanted)
+        assert directory.restorable.newest(6).parameters.best.version == restored
     directory.close()
 
 
 def test_snapshots_that_some_servers_lack_are_removed(tmp_path: Path) -> None:
     directory = StateDirectory(tmp_path / "state")
     for version in (4, 6):
-        directory.save(snapshot(version), common=4)
-    directory.continue_from(Snapshot("j", JOB), 5)
+        directory.snapshots.save(snapshot(version), common=4)
+    directory.snapshots.continue_from(Snapshot("j", JOB), 5)
     assert kept(directory) == [4]
-    directory.continue_from(Snapshot("j", JOB), None)
+    directory.snapshots.continue_from(Snapshot("j", JOB), None)
     assert kept(directory) == []
     directory.close()
     with opened(tmp_path / "state") as again:

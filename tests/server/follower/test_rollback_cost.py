@@ -54,7 +54,9 @@ async def saved_twice(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
             servers.workers["a"].cancel()
             await asyncio.gather(servers.workers["a"], return_exceptions=True)
             newest = (await servers.coordinator.persistence.save()).version
-            await until(lambda: all(each and each.confirmed_version == newest for each in servers._directories))
+            await until(
+                lambda: all(each and each.snapshots.confirmed_version == newest for each in servers._directories)
+            )
             await until(lambda: all(len(snapshot_files(folder / str(number))) == 2 for number in range(SERVERS)))
             yield servers, [older, newest]
     finally:

@@ -171,14 +171,14 @@ def test_a_job_that_has_just_ended_stays_for_a_moment_so_that_its_client_sees_th
 
 def test_a_result_after_a_deletion_and_a_restart_counts_as_the_newest(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        directory.begin(snapshot(1, "kept"))
-        directory.save(snapshot(2, "kept"))
-        directory.begin(snapshot(1, "deleted"))
-        directory.remove_job("deleted")
+        directory.snapshots.begin(snapshot(1, "kept"))
+        directory.snapshots.save(snapshot(2, "kept"))
+        directory.snapshots.begin(snapshot(1, "deleted"))
+        directory.snapshots.remove_job("deleted")
     with opened(tmp_path) as directory:
-        directory.begin(snapshot(3, "kept"))
-        directory.begin(snapshot(1, "next"))
-        result = directory.read_finished("kept")
+        directory.snapshots.begin(snapshot(3, "kept"))
+        directory.snapshots.begin(snapshot(1, "next"))
+        result = directory.results.read("kept")
     assert result is not None
     assert result.version == 3
 

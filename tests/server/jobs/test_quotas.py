@@ -29,10 +29,10 @@ def test_neither_a_start_with_a_lower_limit_nor_jobs_without_a_step_remove_the_l
                 await ended(jobs, job_id, job())
         async with limited(tmp_path) as jobs:
             assert jobs.directory is not None
-            assert [*jobs.directory.results()] == ["a", "b"]
+            assert [*jobs.directory.results.by_job()] == ["a", "b"]
             for job_id in "xyz":
                 await jobs.queue.submit(job_id, job())
                 await jobs.queue.stop("")
-            assert [*jobs.directory.results()] == ["c"]
+            assert [*jobs.directory.results.by_job()] == ["c"]
 
     asyncio.run(scenario())

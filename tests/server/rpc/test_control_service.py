@@ -23,7 +23,8 @@ from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.programs.program_jobs import ProgramJobs
 from paramserver.server.rpc.control_service import ControlService
 from paramserver.server.rpc.status import describe
-from paramserver.server.storage.state_directory import Saved, StateDirectory
+from paramserver.server.storage.job_folder import Saved
+from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import load_nothing

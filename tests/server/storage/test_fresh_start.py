@@ -59,13 +59,13 @@ def test_a_log_without_the_snapshot_that_it_needs_is_noticed(tmp_path: Path) -> 
 
 def test_a_damaged_first_snapshot_is_not_mistaken_for_a_missing_one(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        directory.save(Snapshot("j", JOB))
-        assert directory.restorable_ranges() == []
-        newest = directory.save(snapshot(7)).file
+        directory.snapshots.save(Snapshot("j", JOB))
+        assert directory.restorable.ranges() == []
+        newest = directory.snapshots.save(snapshot(7)).file
         flip(newest)
         # A running server checks again after it has lost another server.
         with pytest.raises(StateError, match="is damaged"):
-            directory.restorable_ranges()
+            directory.restorable.ranges()
     refuses(tmp_path, f"snapshot {newest} is damaged")
 
 

@@ -25,7 +25,7 @@ from tests.support.storage.state_directory import JOB, opened, refused_untouched
 
 def save(path: Path, *versions: int, job_id: str = "j") -> list[Path]:
     with opened(path) as directory:
-        return [directory.save(snapshot(version, job_id)).file for version in versions]
+        return [directory.snapshots.save(snapshot(version, job_id)).file for version in versions]
 
 
 def recovered(path: Path) -> tuple[int, list[str]]:
@@ -55,22 +55,22 @@ def test_an_unreadable_snapshot_is_named_and_not_taken_for_damaged(tmp_path: Pat
 @pytest.mark.parametrize("fault", [missing, unreadable])
 def test_a_running_server_finds_a_snapshot_again(tmp_path: Path, fault: type) -> None:
     with opened(tmp_path) as directory:
-        _, newest = (directory.save(snapshot(version)).file for version in (3, 7))
+        _, newest = (directory.snapshots.save(snapshot(version)).file for version in (3, 7))
         with fault(newest), pytest.raises(StateError, match=newest.name):
-            directory.restorable_ranges()
-        assert [each.version for each in directory.restorable_ranges()] == [7, 3]
+            directory.restorable.ranges()
+        assert [each.version for each in directory.restorable.ranges()] == [7, 3]
 
 
 def versions_read(directory: StateDirectory, checks_all: bool) -> tuple[list[int], list[Path]]:
     """Return the versions that can be restored, and the files that were read in full to find them."""
-    with patch("paramserver.server.storage.state_directory.read_snapshot", wraps=read_snapshot) as read:
-        versions = [each.version for each in directory.restorable_ranges(checks_all)]
+    with patch("paramserver.server.storage.restorable.read_snapshot", wraps=read_snapshot) as read:
+        versions = [each.version for each in directory.restorable.ranges(checks_all)]
     return versions, [call.args[0] for call in read.call_args_list]
 
 
 def test_a_quick_check_reads_only_the_newest_confirmed_snapshot(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        older, newest = (directory.save(snapshot(version)).file for version in (3, 7))
+        older, newest = (directory.snapshots.save(snapshot(version)).file for version in (3, 7))
         assert versions_read(directory, checks_all=False) == ([7], [newest])
         assert versions_read(directory, checks_all=False) == ([7], [])
         assert versions_read(directory, checks_all=True) == ([7, 3], [newest, older])
@@ -78,20 +78,20 @@ def test_a_quick_check_reads_only_the_newest_confirmed_snapshot(tmp_path: Path) 
 
 def test_a_quick_check_reads_past_a_snapshot_that_is_not_confirmed(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(1), common=0)
-        confirmed = directory.save(snapshot(3), common=1).file
-        directory.confirm()
-        unconfirmed = directory.save(snapshot(7), common=3).file
+        directory.snapshots.save(snapshot(1), common=0)
+        confirmed = directory.snapshots.save(snapshot(3), common=1).file
+        directory.snapshots.confirm()
+        unconfirmed = directory.snapshots.save(snapshot(7), common=3).file
         assert len(snapshot_files(tmp_path)) == 3
         assert versions_read(directory, checks_all=False) == ([7, 3], [unconfirmed, confirmed])
 
 
 def test_a_quick_check_reads_past_a_damaged_snapshot(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        older, newest = (directory.save(snapshot(version)).file for version in (3, 7))
+        older, newest = (directory.snapshots.save(snapshot(version)).file for version in (3, 7))
         flip(newest)
         assert versions_read(directory, checks_all=False) == ([3], [newest, older])
-        assert directory.has_lost_snapshot
+        assert directory.snapshots.has_lost_snapshot
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_a_quick_check_notices_a_damaged_header_of_an_older_snapshot(
     tmp_path: Path, damage: Callable[[bytes], bytes], caplog: pytest.LogCaptureFixture
 ) -> None:
     with opened(tmp_path) as directory:
-        older, newest = (directory.save(snapshot(version)).file for version in (3, 7))
+        older, newest = (directory.snapshots.save(snapshot(version)).file for version in (3, 7))
         older.write_bytes(damage(older.read_bytes()))
         assert versions_read(directory, checks_all=False) == ([7], [newest, older])
     assert f"snapshot {older} is damaged" in caplog.text
@@ -112,9 +112,9 @@ def test_a_quick_check_notices_a_damaged_header_of_an_older_snapshot(
 def test_an_older_snapshot_that_was_not_checked_stays_for_a_fallback(tmp_path: Path) -> None:
     _, newest = save(tmp_path, 3, 7)
     with opened(tmp_path) as directory:
-        directory.restorable_ranges(checks_all=False)
-        directory.continue_from(Snapshot("j", JOB), 7)
-        directory.set_aside()
+        directory.restorable.ranges(checks_all=False)
+        directory.snapshots.continue_from(Snapshot("j", JOB), 7)
+        directory.snapshots.set_aside()
     flip(newest)
     assert recovered(tmp_path) == (3, ["fallback"])
 
@@ -135,25 +135,25 @@ def test_an_empty_file_in_place_of_a_lost_snapshot_allows_the_fallback(tmp_path:
 
 def test_a_follower_misses_a_snapshot_that_is_not_confirmed_until_the_servers_discard_it(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(1), common=0)
-        confirmed = directory.save(snapshot(3), common=1).file
-        directory.confirm()
-        unconfirmed = directory.save(snapshot(7), common=3).file
+        directory.snapshots.save(snapshot(1), common=0)
+        confirmed = directory.snapshots.save(snapshot(3), common=1).file
+        directory.snapshots.confirm()
+        unconfirmed = directory.snapshots.save(snapshot(7), common=3).file
     with missing(unconfirmed):
         refused_untouched(tmp_path, f"{unconfirmed} is missing")
     with opened(tmp_path) as directory:
-        directory.restorable_ranges()
-        directory.continue_from(snapshot(0), 3)
+        directory.restorable.ranges()
+        directory.snapshots.continue_from(snapshot(0), 3)
     with opened(tmp_path) as directory:
-        assert (directory.confirmed_version, directory.has_lost_snapshot) == (3, False)
+        assert (directory.snapshots.confirmed_version, directory.snapshots.has_lost_snapshot) == (3, False)
     confirmed.unlink()
     refused_untouched(tmp_path, f"{confirmed} is missing")
 
 
 def save_without_record(path: Path, version: int) -> Path:
     """Save a snapshot like a server that is killed before it records it."""
-    with opened(path) as directory, patch.object(directory, "_record_newest"):
-        return directory.save(snapshot(version)).file
+    with opened(path) as directory, patch.object(directory.snapshots, "_record_newest"):
+        return directory.snapshots.save(snapshot(version)).file
 
 
 @pytest.mark.parametrize("later_versions", [[], [5]])
@@ -165,7 +165,7 @@ def test_a_snapshot_that_was_missing_when_the_job_continued_is_ignored(
     with missing(unrecorded):
         save(tmp_path, *later_versions)
     with opened(tmp_path) as directory:
-        assert [each.version for each in directory.restorable_ranges()] == [*later_versions, 3]
+        assert [each.version for each in directory.restorable.ranges()] == [*later_versions, 3]
 
 
 def test_an_abandoned_snapshot_is_set_aside_before_the_record_names_another(tmp_path: Path) -> None:
@@ -182,11 +182,11 @@ def test_a_follower_knows_of_a_fallback_until_a_later_snapshot_is_confirmed(tmp_
     _, newest = save(tmp_path, 3, 7)
     flip(newest)
     with opened(tmp_path) as directory:
-        directory.restorable_ranges()
-        directory.save(snapshot(8), common=3)
-        assert directory.has_lost_snapshot
-        directory.confirm()
-        assert not directory.has_lost_snapshot
+        directory.restorable.ranges()
+        directory.snapshots.save(snapshot(8), common=3)
+        assert directory.snapshots.has_lost_snapshot
+        directory.snapshots.confirm()
+        assert not directory.snapshots.has_lost_snapshot
 
 
 def test_an_unrecorded_first_snapshot_does_not_replace_a_job_that_began_while_it_was_missing(tmp_path: Path) -> None:
@@ -219,10 +219,10 @@ def test_starting_an_older_copy_does_not_keep_the_current_files_from_coming_back
 ) -> None:
     current, older = tmp_path / "current", tmp_path / "older"
     with opened(current) as directory:
-        directory.save(snapshot(3))
+        directory.snapshots.save(snapshot(3))
         shutil.copytree(current, older)
         for version in (5, 7):
-            directory.save(snapshot(version))
+            directory.snapshots.save(snapshot(version))
     save(older, *saves)
     for file in current.glob(pattern):
         shutil.copy(file, older)
@@ -262,12 +262,12 @@ def test_a_fallback_warns_and_is_undone_by_repairing_the_file(tmp_path: Path, ha
 
 def test_the_next_snapshot_sets_the_skipped_ones_aside(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        older, newest = (directory.save(snapshot(version)).file for version in (3, 7))
+        older, newest = (directory.snapshots.save(snapshot(version)).file for version in (3, 7))
         content = newest.read_bytes()
-        directory.skip_after(3)
-        directory.continue_from(Snapshot("j", JOB), 3)
+        directory.restorable.skip_after(3)
+        directory.snapshots.continue_from(Snapshot("j", JOB), 3)
         assert newest.exists()
-        new = directory.save(snapshot(4)).file
+        new = directory.snapshots.save(snapshot(4)).file
     assert snapshot_files(tmp_path) == [older, new]
     assert [file.read_bytes() for file in skipped_files(tmp_path)] == [content]
     assert recovered(tmp_path) == (4, [])
@@ -277,11 +277,11 @@ def test_a_restart_after_setting_aside_still_knows_of_the_fallback(tmp_path: Pat
     _, newest = save(tmp_path, 3, 7)
     flip(newest)
     with opened(tmp_path) as directory:
-        directory.set_aside()
+        directory.snapshots.set_aside()
     assert skipped(tmp_path) == [newest.name]
     assert recovered(tmp_path) == (3, ["fallback"])
     with opened(tmp_path) as directory:
-        assert directory.has_lost_snapshot
+        assert directory.snapshots.has_lost_snapshot
 
 
 def test_a_snapshot_that_is_put_back_too_late_is_set_aside(tmp_path: Path) -> None:
@@ -291,7 +291,7 @@ def test_a_snapshot_that_is_put_back_too_late_is_set_aside(tmp_path: Path) -> No
         each.unlink()
     with opened(tmp_path) as directory:
         file.write_bytes(content)
-        directory.begin(Snapshot("next", JOB))
+        directory.snapshots.begin(Snapshot("next", JOB))
     assert skipped(tmp_path) == [file.name]
 
 
@@ -309,23 +309,23 @@ def test_deleting_a_job_deletes_its_skipped_snapshots(tmp_path: Path) -> None:
     flip(save(tmp_path, 3, 7)[-1])
     save(tmp_path, 4)
     with opened(tmp_path) as directory:
-        directory.remove_job("j")
+        directory.snapshots.remove_job("j")
     assert [file.name for file in tmp_path.iterdir()] == ["server.json"]
 
 
 def test_an_unreadable_result_of_an_earlier_job_is_named_and_stays(tmp_path: Path) -> None:
     directory = StateDirectory(tmp_path, kept_jobs=2)
     for job_id in "ab":
-        directory.begin(snapshot(7, job_id))
-    directory.archive()
-    directory.retention_by_job = {"a": True}
-    directory.kept_jobs = 0
+        directory.snapshots.begin(snapshot(7, job_id))
+    directory.snapshots.archive()
+    directory.results.retention_by_job = {"a": True}
+    directory.results.kept_jobs = 0
     first, second = snapshot_files(tmp_path / "finished")
     with unreadable(second):
-        directory.remove_old()
+        directory.results.remove_old()
     with unreadable(first):
         with pytest.raises(UnreadableFile, match=first.name):
-            directory.read_finished("a")
+            directory.results.read("a")
         directory.close()
         refused_untouched(tmp_path, f"{first} cannot be read")
 
@@ -336,16 +336,16 @@ def test_a_result_is_copied_if_the_file_system_has_no_links(tmp_path: Path, monk
 
     monkeypatch.setattr(Path, "hardlink_to", refuse)
     with opened(tmp_path) as directory:
-        content = directory.save(snapshot(7)).file.read_bytes()
-        directory.begin(Snapshot("next", JOB))
+        content = directory.snapshots.save(snapshot(7)).file.read_bytes()
+        directory.snapshots.begin(Snapshot("next", JOB))
     assert [file.read_bytes() for file in snapshot_files(tmp_path / "finished")] == [content]
 
 
 def test_no_job_replaces_one_whose_result_cannot_be_kept(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        file = directory.save(snapshot(7)).file
+        file = directory.snapshots.save(snapshot(7)).file
         with missing(file), pytest.raises(StateError, match=f"cannot keep the last job's result {file}"):
-            directory.begin(Snapshot("next", JOB))
+            directory.snapshots.begin(Snapshot("next", JOB))
     assert recovered(tmp_path) == (7, [])
 
 

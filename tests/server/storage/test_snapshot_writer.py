@@ -87,18 +87,18 @@ def test_a_snapshot_that_has_failed_or_was_discarded_does_not_count(directory: S
     with pytest.raises(Unreachable):
         writer.write_pending(snapshot(version=1), lambda: True)
     writer.write_pending(snapshot(version=1), lambda: False)
-    directory.discard_pending()
+    directory.snapshots.discard_pending()
     save(writer, snapshot(version=1))
-    assert directory.newest_version == 1
+    assert directory.snapshots.newest_version == 1
 
 
 def test_a_snapshot_that_a_fallback_has_skipped_does_not_count(directory: StateDirectory) -> None:
     writer = SnapshotWriter(directory)
     save(writer, snapshot())
     save(writer, snapshot(version=1))
-    directory.skip_after(0)
+    directory.restorable.skip_after(0)
     save(writer, snapshot(version=1))
-    assert directory.newest_version == 1
+    assert directory.snapshots.newest_version == 1
 
 
 def test_a_snapshot_does_not_count_if_a_restart_would_prefer_another_file(directory: StateDirectory) -> None:

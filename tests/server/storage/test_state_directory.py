@@ -17,8 +17,9 @@ from safetensors import safe_open
 from safetensors.numpy import load_file
 
 import paramserver.snapshots.snapshot as snapshot_module
+from paramserver.server.storage.locked_folder import PARTIAL_FILE
 from paramserver.server.storage.marker import marker_text, read_marker
-from paramserver.server.storage.state_directory import PARTIAL_FILE, TERMS_PER_START, StateDirectory
+from paramserver.server.storage.state_directory import TERMS_PER_START, StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError, Unreachable
 from paramserver.wire.limits import KEPT_JOBS
@@ -57,7 +58,7 @@ CHANGED = replace(snapshot(), changes={"learning_rate": 0.5, "staleness": 5})
 def test_a_saved_snapshot_is_restored_bit_for_bit(tmp_path: Path, saved: Snapshot) -> None:
     with opened(tmp_path / "new" / "state") as directory:
         assert directory.pop_newest() is None
-        directory.save(saved)
+        directory.snapshots.save(saved)
     found = reopened(tmp_path / "new" / "state")
     assert found is not None
     assert plain(found) == plain(saved)
@@ -65,11 +66,11 @@ def test_a_saved_snapshot_is_restored_bit_for_bit(tmp_path: Path, saved: Snapsho
 
 def test_a_snapshot_that_is_written_ahead_counts_only_once_it_is_saved(tmp_path: Path) -> None:
     with opened(tmp_path / "state") as directory:
-        directory.save(snapshot(3))
-        written = directory.write_pending(snapshot(7), is_cancelled=lambda: False)
+        directory.snapshots.save(snapshot(3))
+        written = directory.snapshots.write_pending(snapshot(7), is_cancelled=lambda: False)
         shutil.copytree(tmp_path / "state", tmp_path / "crashed")
         with patch.object(StateDirectory, "write_synced", side_effect=AssertionError("written twice")):
-            saved = directory.save(snapshot(7), written=written)
+            saved = directory.snapshots.save(snapshot(7), written=written)
     assert saved.theta_sha256 == snapshot(7).dense_sha256
     for folder, version in (("crashed", 3), ("state", 7)):
         found = reopened(tmp_path / folder)
@@ -80,39 +81,39 @@ def test_a_snapshot_that_is_written_ahead_counts_only_once_it_is_saved(tmp_path:
 
 def test_a_discarded_snapshot_leaves_the_directory_as_it_was(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(3))
+        directory.snapshots.save(snapshot(3))
         before = listing(tmp_path)
-        directory.write_pending(snapshot(7), is_cancelled=lambda: False)
+        directory.snapshots.write_pending(snapshot(7), is_cancelled=lambda: False)
         assert listing(tmp_path).keys() - before.keys() == {PARTIAL_FILE}
-        directory.discard_pending()
+        directory.snapshots.discard_pending()
         assert listing(tmp_path) == before
-        directory.discard_pending()
+        directory.snapshots.discard_pending()
 
 
 @pytest.mark.parametrize("pieces", [0, 2])
 def test_a_cancelled_snapshot_is_released_and_leaves_no_file(tmp_path: Path, pieces: int) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(3))
+        directory.snapshots.save(snapshot(3))
         before = listing(tmp_path)
         answers = iter([False] * pieces + [True])
         with patch.object(Snapshot, "release") as release, pytest.raises(Unreachable, match="cancelled"):
-            directory.write_pending(snapshot(7), is_cancelled=answers.__next__)
+            directory.snapshots.write_pending(snapshot(7), is_cancelled=answers.__next__)
         release.assert_called_once()
         assert listing(tmp_path) == before
 
 
 def test_deleting_an_earlier_job_spares_a_snapshot_that_is_written_ahead(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        directory.begin(snapshot(1, "earlier"))
-        directory.begin(snapshot(3))
-        written = directory.write_pending(snapshot(7), is_cancelled=lambda: False)
-        directory.remove_job("earlier")
-        assert directory.save(snapshot(7), written=written).version == 7
+        directory.snapshots.begin(snapshot(1, "earlier"))
+        directory.snapshots.begin(snapshot(3))
+        written = directory.snapshots.write_pending(snapshot(7), is_cancelled=lambda: False)
+        directory.snapshots.remove_job("earlier")
+        assert directory.snapshots.save(snapshot(7), written=written).version == 7
 
 
 def test_any_reader_of_safetensors_reads_theta_and_its_hash(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        saved = directory.save(snapshot())
+        saved = directory.snapshots.save(snapshot())
     tensors = load_file(saved.file)
     theta = {name: tensors[f"theta/{name}"] for name in ("w", "empty", "b")}
     assert theta["w"].tolist() == [[7, 8, 9], [10, 11, 12]]
@@ -125,7 +126,7 @@ def test_any_reader_of_safetensors_reads_theta_and_its_hash(tmp_path: Path) -> N
 
 def test_the_last_two_snapshots_are_kept(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        files = [directory.save(snapshot(version)).file for version in range(5)]
+        files = [directory.snapshots.save(snapshot(version)).file for version in range(5)]
     assert sorted(tmp_path.glob("*.safetensors")) == files[-2:]
     assert sorted(listing(tmp_path)) == [*(f.name for f in files[-2:]), f"newest-4-{files[-1].stem}", "server.json"]
 
@@ -136,8 +137,8 @@ def test_a_flipped_bit_anywhere_is_detected_and_the_previous_snapshot_is_used(
     # Skip syncing, because the directory is opened thousands of times.
     monkeypatch.setattr("os.fsync", lambda _: None)
     with opened(tmp_path) as directory:
-        directory.save(snapshot(6))
-        newest = directory.save(snapshot(7)).file
+        directory.snapshots.save(snapshot(6))
+        newest = directory.snapshots.save(snapshot(7)).file
     whole = newest.read_bytes()
     # Test every region from the length prefix to the last tensor, but not every byte: each costs milliseconds.
     for position in [*range(16), *range(16, len(whole), 13), len(whole) - 1]:
@@ -155,27 +156,27 @@ def test_a_flipped_bit_anywhere_is_detected_and_the_previous_snapshot_is_used(
 @pytest.mark.parametrize("length", [0, 1, 8, 100, -1])
 def test_a_torn_snapshot_is_skipped_and_later_removed_while_the_good_one_stays(tmp_path: Path, length: int) -> None:
     with opened(tmp_path) as directory:
-        good = directory.save(snapshot(6)).file
-        newest = directory.save(snapshot(7)).file
+        good = directory.snapshots.save(snapshot(6)).file
+        newest = directory.snapshots.save(snapshot(7)).file
     newest.write_bytes(newest.read_bytes()[:length])
     with opened(tmp_path) as directory:
         found = directory.pop_newest()
         assert found is not None
         assert found.version == 6
-        latest = directory.save(snapshot(8)).file
+        latest = directory.snapshots.save(snapshot(8)).file
     assert sorted(tmp_path.glob("*.safetensors")) == [good, latest]
 
 
 def test_a_lengthened_snapshot_is_detected(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        newest = directory.save(snapshot(7)).file
+        newest = directory.snapshots.save(snapshot(7)).file
     newest.write_bytes(newest.read_bytes() + b"\0")
     refused_untouched(tmp_path, "every snapshot is damaged")
 
 
 def test_a_directory_with_two_damaged_snapshots_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        files = [directory.save(snapshot(version)).file for version in (6, 7)]
+        files = [directory.snapshots.save(snapshot(version)).file for version in (6, 7)]
     for file in files:
         file.write_bytes(file.read_bytes()[:-1])
     refused_untouched(tmp_path, rf"(?s)every snapshot is damaged.*{files[1].name}.*{files[0].name}")
@@ -183,7 +184,7 @@ def test_a_directory_with_two_damaged_snapshots_is_refused_and_left_unchanged(tm
 
 def test_a_file_left_half_written_by_a_crash_is_ignored(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(7))
+        directory.snapshots.save(snapshot(7))
     (tmp_path / "snapshot.partial").write_bytes(b"half")
     (tmp_path / "server.json.partial").write_bytes(b"half")
     found = reopened(tmp_path)
@@ -203,19 +204,19 @@ def test_an_unrelated_directory_is_refused_and_left_unchanged(tmp_path: Path) ->
 @pytest.mark.parametrize("is_earlier_job", [False, True])
 def test_a_missing_marker_file_costs_no_result(tmp_path: Path, is_earlier_job: bool) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(7))
+        directory.snapshots.save(snapshot(7))
         if is_earlier_job:
-            directory.clear()
+            directory.snapshots.clear()
     (tmp_path / "server.json").unlink()
     with opened(tmp_path) as directory:
-        found = directory.read_finished("j") if is_earlier_job else directory.pop_newest()
+        found = directory.results.read("j") if is_earlier_job else directory.pop_newest()
     assert found is not None
     assert plain(found) == plain(snapshot(7))
 
 
 def test_a_flipped_bit_anywhere_in_the_marker_file_costs_no_result_and_repeats_no_term(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(7))
+        directory.snapshots.save(snapshot(7))
     marker = tmp_path / "server.json"
     whole = marker_text(1000).encode()
     for position in range(len(whole)):
@@ -223,7 +224,7 @@ def test_a_flipped_bit_anywhere_in_the_marker_file_costs_no_result_and_repeats_n
         broken[position] ^= 1 << position % 7
         marker.write_bytes(broken)
         with opened(tmp_path) as directory:
-            assert directory.newest_version == 7
+            assert directory.snapshots.newest_version == 7
             assert 1000 * TERMS_PER_START < directory.first_term < 2**63
         assert marker.read_text(encoding="utf-8") == marker_text(directory.first_term // TERMS_PER_START + 1)
 
@@ -242,19 +243,19 @@ def test_an_upgrade_on_a_full_disk_keeps_the_marker_readable(tmp_path: Path, mon
 
 def test_a_newer_format_is_refused_and_not_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(6))
+        directory.snapshots.save(snapshot(6))
         monkeypatch.setattr(snapshot_module, "STATE_FORMAT", 999)
-        directory.save(snapshot(7))
+        directory.snapshots.save(snapshot(7))
     monkeypatch.undo()
     refused_untouched(tmp_path, r"has format 999, but this version.*\(paramserver \d")
 
 
 def test_a_new_job_replaces_the_previous_one_and_never_falls_back_to_it(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(6))
-        old = directory.save(snapshot(7)).file
+        directory.snapshots.save(snapshot(6))
+        old = directory.snapshots.save(snapshot(7)).file
         kept = old.read_bytes()
-        new = directory.save(Snapshot("k", JOB)).file
+        new = directory.snapshots.save(Snapshot("k", JOB)).file
     assert list(tmp_path.glob("*.safetensors")) == [new]
     # Simulate a crash between writing the new snapshot and removing the old one.
     old.write_bytes(kept)
@@ -268,28 +269,28 @@ def test_a_new_job_replaces_the_previous_one_and_never_falls_back_to_it(tmp_path
 def test_clearing_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[tuple[str, list[str]]] = []
     with opened(tmp_path) as directory:
-        directory.save(snapshot(7))
+        directory.snapshots.save(snapshot(7))
         with monkeypatch.context() as patch:
             patch.setattr(
                 os, "fsync", lambda fd: synced.append((os.readlink(f"/proc/self/fd/{fd}"), sorted(listing(tmp_path))))
             )
-            directory.clear()
+            directory.snapshots.clear()
         # The result is durable first. The directory is synced again when only its marker file is left.
         assert [path for path, _ in synced] == [str(tmp_path / "finished"), *3 * [str(tmp_path)]]
         # The record of the newest snapshot goes before that snapshot.
         assert [len(files) for _, files in synced[:3]] == [3, 3, 2]
         assert synced[-1][1] == ["server.json"]
-        directory.save(snapshot(8))
+        directory.snapshots.save(snapshot(8))
         for where in ("pathlib.Path.unlink", "os.fsync"):
             with monkeypatch.context() as patch:
                 patch.setattr(where, fail)
                 with pytest.raises(StateError, match="Input/output error"):
-                    directory.clear()
+                    directory.snapshots.clear()
 
 
 def test_only_one_server_can_open_a_directory(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(7))
+        directory.snapshots.save(snapshot(7))
         refused_untouched(tmp_path, "another server uses it")
 
 
@@ -303,7 +304,7 @@ def test_every_restart_gets_new_lease_terms(tmp_path: Path) -> None:
 
 def test_a_start_on_a_full_disk_finds_the_job_and_is_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(7))
+        directory.snapshots.save(snapshot(7))
     monkeypatch.setattr(StateDirectory, "write_synced", fail)
     for starts in range(1, 12):
         with opened(tmp_path) as directory:
@@ -313,17 +314,17 @@ def test_a_start_on_a_full_disk_finds_the_job_and_is_counted(tmp_path: Path, mon
 
 def test_a_full_disk_is_an_error_and_loses_no_saved_snapshot(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(6))
+        directory.snapshots.save(snapshot(6))
         before = listing(tmp_path)
         soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
         resource.setrlimit(resource.RLIMIT_FSIZE, (1000, hard))
         try:
             with pytest.raises(StateError, match="File too large"):
-                directory.save(snapshot(7))
+                directory.snapshots.save(snapshot(7))
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
         assert listing(tmp_path) == before
-        directory.save(snapshot(8))
+        directory.snapshots.save(snapshot(8))
     found = reopened(tmp_path)
     assert found is not None
     assert found.version == 8
@@ -331,12 +332,12 @@ def test_a_full_disk_is_an_error_and_loses_no_saved_snapshot(tmp_path: Path) -> 
 
 def test_a_disk_failure_at_any_point_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(6))
+        directory.snapshots.save(snapshot(6))
         for where in ("os.fsync", "pathlib.Path.rename", "os.open"):
             with monkeypatch.context() as context:
                 context.setattr(where, fail)
                 with pytest.raises(StateError, match="Input/output error"):
-                    directory.save(snapshot(7))
+                    directory.snapshots.save(snapshot(7))
     found = reopened(tmp_path)
     assert found is not None
     assert found.version in (6, 7)
@@ -360,10 +361,10 @@ def test_every_failed_fsync_while_a_job_resumes_is_a_state_error(
         left = 100
         with opened(tmp_path / f"{syncs}") as directory:
             for saved in (5, 7):
-                directory.save(snapshot(saved), common=5)
+                directory.snapshots.save(snapshot(saved), common=5)
             left = syncs
             try:
-                directory.continue_from(snapshot(0), version)
+                directory.snapshots.continue_from(snapshot(0), version)
             except StateError as error:
                 assert "Input/output error" in str(error)  # noqa: PT017
             else:
@@ -393,10 +394,10 @@ def test_a_snapshot_number_is_not_reused_after_a_failed_directory_sync(
             patch.setattr(Path, "unlink", lambda *_, **__: None)
             for version in range(7):
                 with pytest.raises(StateError, match="Input/output error"):
-                    directory.save(snapshot(version))
+                    directory.snapshots.save(snapshot(version))
         # Simulate a crash before the leftover files were removed.
-        monkeypatch.setattr(directory, "_remove_others", lambda: None)
-        directory.save(snapshot(7))
+        monkeypatch.setattr(directory.snapshots, "_remove_others", lambda: None)
+        directory.snapshots.save(snapshot(7))
     found = reopened(tmp_path)
     assert found is not None
     assert found.version == 7
@@ -434,15 +435,15 @@ def test_a_path_that_cannot_be_a_directory_is_refused(tmp_path: Path, where: str
 def test_snapshots_after_a_version_can_be_removed(tmp_path: Path) -> None:
     directory = StateDirectory(tmp_path)
     for version in (5, 7):
-        directory.save(snapshot(version), common=5)
-    directory.continue_from(snapshot(0), 7)
-    assert [s.version for s in directory.restorable_ranges()] == [7, 5]
-    directory.continue_from(snapshot(0), 5)
-    assert [s.version for s in directory.restorable_ranges()] == [5]
-    directory.save(snapshot(6), common=5)
+        directory.snapshots.save(snapshot(version), common=5)
+    directory.snapshots.continue_from(snapshot(0), 7)
+    assert [s.version for s in directory.restorable.ranges()] == [7, 5]
+    directory.snapshots.continue_from(snapshot(0), 5)
+    assert [s.version for s in directory.restorable.ranges()] == [5]
+    directory.snapshots.save(snapshot(6), common=5)
     directory.close()
     found = StateDirectory(tmp_path)
-    assert [s.version for s in found.restorable_ranges()] == [6, 5]
+    assert [s.version for s in found.restorable.ranges()] == [6, 5]
     found.close()
 
 
@@ -452,8 +453,8 @@ def test_the_last_parameters_of_earlier_jobs_are_kept(tmp_path: Path) -> None:
         for job in range(KEPT_JOBS + 2):
             for version in (3, 7):
                 written = snapshot(version, f"job-{job}", scale=job)
-                (directory.begin if version == 3 else directory.save)(written)
-        directory.clear()
+                (directory.snapshots.begin if version == 3 else directory.snapshots.save)(written)
+        directory.snapshots.clear()
     kept = sorted((tmp_path / "finished").iterdir())
     assert len(kept) == KEPT_JOBS
     for job, file in enumerate(kept, start=2):
@@ -464,14 +465,14 @@ def test_the_last_parameters_of_earlier_jobs_are_kept(tmp_path: Path) -> None:
 
 def test_other_users_cannot_read_a_state_directory(tmp_path: Path) -> None:
     with opened(tmp_path / "state") as directory:
-        directory.begin(snapshot())
+        directory.snapshots.begin(snapshot())
     assert (tmp_path / "state").stat().st_mode & 0o077 == 0
 
 
 def test_files_are_private_even_in_a_directory_that_others_can_enter(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     with opened(tmp_path) as directory:
-        directory.save(snapshot(6))
+        directory.snapshots.save(snapshot(6))
     assert {stat.S_IMODE(file.stat().st_mode) for file in tmp_path.iterdir()} == {0o600}
 
 
@@ -480,7 +481,7 @@ def test_a_link_at_the_path_of_the_next_snapshot_is_not_followed(tmp_path: Path)
     precious.write_text("thesis")
     with opened(tmp_path) as directory:
         (tmp_path / "snapshot.partial").symlink_to(precious)
-        directory.save(snapshot(6))
+        directory.snapshots.save(snapshot(6))
     assert precious.read_text() == "thesis"
     assert reopened(tmp_path) is not None
 
@@ -488,7 +489,7 @@ def test_a_link_at_the_path_of_the_next_snapshot_is_not_followed(tmp_path: Path)
 def test_a_tag_collision_does_not_give_a_job_the_previous_jobs_files(tmp_path: Path) -> None:
     directory = StateDirectory(tmp_path)
     # With the serial numbers 1 and 2, the hashes of these ids begin with the same 32 bits.
-    files = [directory.begin(snapshot(job_id=job_id)).file for job_id in ("85898", "35519")]
+    files = [directory.snapshots.begin(snapshot(job_id=job_id)).file for job_id in ("85898", "35519")]
     directory.close()
     assert [*tmp_path.glob("*.safetensors")] == files[1:]
 

@@ -45,19 +45,19 @@ def test_acknowledged_gradients_survive_an_upgrade(tmp_path: Path, monkeypatch: 
 
 def test_a_job_of_a_later_version_is_refused_and_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as directory:
-        directory.save(snapshot(6))
+        directory.snapshots.save(snapshot(6))
         monkeypatch.setattr(Job, "to_json", with_a_new_key)
-        directory.save(snapshot(7))
+        directory.snapshots.save(snapshot(7))
     monkeypatch.undo()
     refused_untouched(tmp_path, r"(?s)cannot read its job: .*a_new_key.*start the version that wrote it")
 
 
 def test_a_job_that_is_resubmitted_under_the_same_id_starts_from_scratch(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        directory.begin(Snapshot("j", JOB))
-        first = directory.tag
-        directory.save(snapshot(7))
-        assert directory.tag == first
-        directory.begin(Snapshot("j", JOB))
-        assert directory.tag != first
-        assert list(directory.restorable_ranges()) == []
+        directory.snapshots.begin(Snapshot("j", JOB))
+        first = directory.snapshots.tag
+        directory.snapshots.save(snapshot(7))
+        assert directory.snapshots.tag == first
+        directory.snapshots.begin(Snapshot("j", JOB))
+        assert directory.snapshots.tag != first
+        assert list(directory.restorable.ranges()) == []

@@ -20,7 +20,7 @@ import paramserver.server.storage.wal as log_module
 from paramserver.server.engine.events import Apply, GradientHeader
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.server.storage.job_folder import JobFolder
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_format import Record, SegmentName, encode, frames, read_record
 from paramserver.snapshots.snapshot import Snapshot
@@ -237,7 +237,7 @@ def test_a_log_that_grows_too_long_during_a_snapshot_triggers_another(
     training = Logged(tmp_path / "state", job())
     is_long = threading.Event()
 
-    def save(directory: StateDirectory, snapshot: Snapshot, *common: Any) -> Any:
+    def save(directory: JobFolder, snapshot: Snapshot, *common: Any) -> Any:
         if snapshot.engine is not None:
             assert is_long.wait(DEADLINE_S)
         return write(directory, snapshot, *common)
@@ -251,8 +251,8 @@ def test_a_log_that_grows_too_long_during_a_snapshot_triggers_another(
             await training.checkpointer.until_idle()
         return await at_once(*arguments)
 
-    write = StateDirectory.save
-    monkeypatch.setattr(StateDirectory, "save", save)
+    write = JobFolder.save
+    monkeypatch.setattr(JobFolder, "save", save)
     training.finish(compute)
     # Snapshots: the job, the first θ, one right after that, one nine gradients later, and the end.
     assert [int(file.name[:10]) for file in sorted(training.folder.glob("*.safetensors"))] == [4, 5]
@@ -418,14 +418,14 @@ def test_nothing_is_acknowledged_before_the_first_snapshot_is_durable(
 ) -> None:
     training = BlockedDisk(tmp_path / "state", job())
     told = Acknowledgements(training, monkeypatch)
-    save = StateDirectory.save
+    save = JobFolder.save
 
-    def late(directory: StateDirectory, snapshot: Snapshot, *rest: Any) -> Any:
+    def late(directory: JobFolder, snapshot: Snapshot, *rest: Any) -> Any:
         if snapshot.engine is not None:
             training.let.wait(DEADLINE_S)
         return save(directory, snapshot, *rest)
 
-    monkeypatch.setattr(StateDirectory, "save", late)
+    monkeypatch.setattr(JobFolder, "save", late)
 
     async def scenario() -> None:
         running = asyncio.create_task(training.train(at_once))

@@ -236,8 +236,8 @@ class Servers:
             jobs.persistence.checkpointer = None
         if directory is not None:
             # Its pending writes are lost.
-            directory.save = directory.write_pending = killed  # type: ignore[method-assign]
-            directory.discard_pending = lambda: None  # type: ignore[method-assign]
+            directory.snapshots.save = directory.snapshots.write_pending = killed  # type: ignore[method-assign]
+            directory.snapshots.discard_pending = lambda: None  # type: ignore[method-assign]
             with directory._writing:
                 directory.close()
         self.start(number)

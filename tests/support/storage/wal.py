@@ -80,7 +80,7 @@ class Logged(Training):
 
     async def train(self, *computes: Any) -> None:
         directory = StateDirectory(self.folder)
-        directory.save(Snapshot("job", self.controller.job))
+        directory.snapshots.save(Snapshot("job", self.controller.job))
         self.controller.wal = self.log = WriteAheadLog(self.controller, directory)
         self.checkpointer = Checkpointer(self.controller, directory)
         try:

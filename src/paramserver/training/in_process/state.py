@@ -49,9 +49,9 @@ class InProcessState:
             return None
         self._last_saved_state = snapshot.version, "" if snapshot.engine is None else snapshot.engine.phase
         snapshot = replay_log(directory, snapshot, load)
-        if segments(directory.path, directory.tag):
+        if segments(directory.path, directory.snapshots.tag):
             # Fold the server's log into a snapshot and delete it. This process writes no log, so it would leave a gap.
-            directory.save(snapshot)
+            directory.snapshots.save(snapshot)
             remove_segments(directory.path)
         if snapshot.parameters is not None:
             # A snapshot right after the restart would only replace one of the few older ones that are kept.
@@ -71,7 +71,7 @@ class InProcessState:
             return
         began = time.monotonic()
         try:
-            self._directory.save(controller.snapshot(is_brief=True))
+            self._directory.snapshots.save(controller.snapshot(is_brief=True))
             self._last_saved_state = (engine.version, engine.phase)
             self._error = ""
         except (StateError, MemoryError) as error:

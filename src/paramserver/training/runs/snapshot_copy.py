@@ -254,7 +254,7 @@ def _save(state: Path, snapshots: list[Snapshot], name: str) -> None:
             remove_segments(directory.path)
             if common is not None:
                 # Called to load the versions that the files hold.
-                directory.restorable_ranges()
-            directory.save(snapshot, common)
+                directory.restorable.ranges()
+            directory.snapshots.save(snapshot, common)
         for directory in directories:
-            directory.confirm()
+            directory.snapshots.confirm()

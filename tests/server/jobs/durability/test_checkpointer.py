@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from paramserver.server.engine import events as ev
+from paramserver.server.storage.job_folder import JobFolder
 from paramserver.server.storage.snapshot import copy_vectors
-from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
 from tests.support.server.in_process import at_once
@@ -77,14 +77,14 @@ def test_snapshots_continue_after_one_failed_copy(
 
 
 def test_the_last_theta_is_saved_once_there_is_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write, is_full = StateDirectory._write_partial, True
+    write, is_full = JobFolder._write_partial, True
 
-    def written(directory: StateDirectory, snapshot: Any, *rest: Any) -> Any:
+    def written(directory: JobFolder, snapshot: Any, *rest: Any) -> Any:
         if is_full and snapshot.engine is not None:
             raise StateError(f"snapshot in {directory.path}: No space left on device")
         return write(directory, snapshot, *rest)
 
-    monkeypatch.setattr(StateDirectory, "_write_partial", written)
+    monkeypatch.setattr(JobFolder, "_write_partial", written)
 
     class Ended(Saved):
         async def ended(self) -> None:

@@ -82,9 +82,9 @@ def test_a_key_of_another_mode_may_differ() -> None:
 def saved(path: Path, *snapshots: Snapshot) -> str:
     directory = StateDirectory(path)
     for snapshot in snapshots:
-        directory.save(snapshot)
+        directory.snapshots.save(snapshot)
     directory.close()
-    return directory.tag
+    return directory.snapshots.tag
 
 
 def files(path: Path) -> dict[str, tuple[int, int]]:
@@ -106,7 +106,7 @@ def test_a_directory_is_written_only_if_something_changes(tmp_path: Path) -> Non
 
 def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
     directory = StateDirectory(tmp_path)
-    directory.save(beginning(job_of("adam", 3)))
+    directory.snapshots.save(beginning(job_of("adam", 3)))
     with pytest.raises(StateError, match="another server uses it"):
         continue_in(tmp_path, job_of("adam", 4))
     directory.close()
