@@ -112,6 +112,14 @@ class PushHistory:
         """Return whether a step is the last that this worker has pushed for its shard."""
         return self._pushed_steps.get(assignment.shard) == assignment.step
 
+    def shows_outcome(self, assignment: pb.Assignment, pushed: pb.Assignment) -> bool:
+        """Return whether the first step after reconnecting confirms a push, or repeats its step."""
+        if assignment.shard == pushed.shard:
+            # The shard is at an earlier step if the crash has also lost another worker's push.
+            return assignment.step >= pushed.step
+        # In a round, the steps of all shards have the same number.
+        return self.was_pushed(assignment) and self._step_number(assignment) == self._step_number(pushed)
+
     def has_undone_pushes(self, clocks: Mapping[int, int]) -> bool:
         """Return whether a θ with these clocks lacks a push that the server has confirmed."""
         return any(step >= clocks.get(shard, math.inf) for shard, step in self._applied_steps.items())
