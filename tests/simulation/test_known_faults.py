@@ -786,3 +786,37 @@ def test_a_job_that_fell_back_to_version_0_keeps_its_warning_while_another_job_r
         assert await user.watch() == "done"
 
     world_of_programs(servers, ranks=1).run(story)
+
+
+def test_a_fallback_is_not_reported_again_if_the_coordinator_restarts_before_the_next_snapshot() -> None:
+    async def story(world: World) -> None:
+        user, (coordinator, follower) = world.users[0], world.hosts
+
+        async def continues_after_restart_of(host: Host) -> pb.Rollback:
+            starts = user.oracle.starts
+            restart(host)
+            await until(lambda: user.oracle.starts > starts)
+            await asyncio.sleep(3)
+            return world.coordinator.controller.rollback
+
+        await user.submit()
+        await until(lambda: world.faults.progress["update"] >= 2)
+        world.workers.start = lambda *_: None  # type: ignore[method-assign, assignment]
+        world.workers.kill(world.workers.alive[0])
+        await user.checkpoint()
+        user.oracle.disk_corrupted(0)
+        follower.disk.flip(follower.snapshots()[-1], Random(0))
+        assert (await continues_after_restart_of(follower)).from_version == 2
+        # This rank joins after the fallback, and is still in its first step at the restart.
+        del world.workers.start
+        world.workers.start(user, 0)
+        rank = world.workers.alive[0]
+        rank.slowdown = 100
+        await until(lambda: rank.earlier_rollbacks < math.inf)
+        rollback = await continues_after_restart_of(coordinator)
+        rank.slowdown = 1
+        # The rank checks that it hears of no rollback, and the oracle requires the fallback's warning.
+        assert await user.watch() == "done"
+        assert (rollback.from_version, rollback.to_version) == (0, 0)
+
+    world_of_programs(2, ranks=1).run(story)
