@@ -293,6 +293,32 @@ def test_a_change_is_not_confirmed_if_the_job_fails_before_it_is_saved() -> None
     new_world(1, disk_s=0.2).run(story)
 
 
+@pytest.mark.parametrize("end", ["done", "stopped", "failed"])
+def test_a_change_is_refused_if_the_job_ends_while_the_change_waits_in_the_inbox(end: str) -> None:
+    async def story(world: World) -> None:
+        user = world.users[0]
+        await user.submit()
+        await until(lambda: world.faults.progress["update"] == STEPS - 1)
+        await user.checkpoint()
+        controller = world.coordinator.controller
+        # This is how a snapshot delays all events while it copies a large θ.
+        copying = world.hosts[0].process.start(asyncio.sleep(3))
+        world.hosts[0].process.run(lambda: controller.inbox.pause_during(copying))
+        world.workers.alive[0].fails = end == "failed"
+        stopping = asyncio.create_task(user.stop() if end == "stopped" else asyncio.sleep(0))
+        await asyncio.sleep(2)
+        assert not controller.engine.ended
+        # The second request repeats the first, as after a lost answer.
+        request = pb.SetRequest(changes_json='{"staleness": 9}')
+        for answer in await asyncio.gather(*(user.call("Set", request) for _ in range(2)), return_exceptions=True):
+            assert "no job is running" in str(answer)
+        await stopping
+        assert await user.watch() == end
+
+    # A job file's last push does not end its job, which first scores the result.
+    (world_of_programs(1, ranks=1, mode="sync") if end == "done" else new_world(1)).run(story)
+
+
 def test_a_snapshot_that_only_a_follower_has_does_not_close_a_gap_in_its_log() -> None:
     async def story(world: World) -> None:
         user, (first, follower), progress = world.users[0], world.hosts, world.faults.progress
@@ -711,9 +737,9 @@ def test_the_best_theta_is_requested_without_a_round_trip_for_each_chunk(monkeyp
     assert latencies < 4
 
 
-def world_of_programs(servers: int, ranks: int) -> World:
-    """Return a world whose users run programs in async. Only rank 0 connects, so a step takes `ranks` of its pushes."""
-    focus = replace(PLAIN, shards=(ranks,))
+def world_of_programs(servers: int, ranks: int, mode: str = "async") -> World:
+    """Return a world whose users run programs. Only rank 0 connects, so a step in async takes `ranks` of its pushes."""
+    focus = replace(PLAIN, shards=(ranks,), modes=(mode,))
     jobs = [draw_job(Random(0), focus, 0, number, "snapshot", servers) for number in (1, 2)]
     programs = [as_program(job, True, Random(0), focus) for job in jobs]
     world = new_world(servers, lives=tuple(Life(job, None, math.inf, False, True) for job in programs))
