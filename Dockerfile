@@ -38,4 +38,4 @@ ENV PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 MPLCONFIGDIR=/tmp/matplotlib NU
 ENV PARAMSERVER_KEY_FILE=/job/key/key
 EXPOSE 50051
 ENTRYPOINT ["docker-entrypoint.sh"]
-CMD ["python", "-m", "paramserver.server", "--listen", "0.0.0.0:50051"]
+CMD ["python", "-m", "paramserver.server", "--listen", "0.0.0.0:50051", "--state", "state"]

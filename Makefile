@@ -196,7 +196,7 @@ proto: ## generate the stubs from the .proto; needs Python 3.11 to 3.13
 	.venv-proto/bin/python -m grpc_tools.protoc -Iprotos --python_out=src --pyi_out=src --grpc_python_out=src \
 	    protos/paramserver/v1/*.proto
 
-formats: $(call with,test lint pytorch) ## renew the protocol's baseline, and write the fixtures of a raised format; FORCE=1 replaces all
+formats: $(call with,test lint pytorch) ## renew the protocol's baseline, and write the fixtures of a raised format
 	$(BIN)/python -m tests.formats $(if $(FORCE),--force)
 
 clean: ## remove what the other targets made, except the results in runs/

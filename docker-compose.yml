@@ -12,6 +12,7 @@ services:
       args: [EXTRAS, PYTHON_VERSION]
     command: paramserver serve --listen 0.0.0.0:50051 --state state --address-file /tmp/ready
     healthcheck: { test: test -e /tmp/ready, start_period: 1m, start_interval: 1s }
+    stop_grace_period: 11m # the last snapshot may take ten minutes
     ports: ["127.0.0.1:50051:50051"]
     volumes: ["key:/job/key", "state:/job/state"]
     tmpfs: /tmp

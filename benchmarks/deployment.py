@@ -35,6 +35,7 @@ class Deployment(AbstractContextManager["Deployment"]):
             everywhere = "[::]" if ":" in machine.host else "0.0.0.0"
             words = ["serve", "--listen", f"{everywhere}:{DEFAULT_PORT}", "--partition", f"{number}/{len(servers)}"]
             peers = ["--peers", ",".join(self.addresses[1:])] if number == 0 and len(servers) > 1 else []
+            words += [] if "--state" in options else ["--no-state"]
             self._start(f"server{number}", machine, [*words, "--base", base, *peers, *options])
         self._forwarded = servers[0].forward(DEFAULT_PORT)
         self.client = Client(lambda: self._forwarded, timeout_s=300.0, check=self.check)

@@ -107,7 +107,15 @@ def measure(workers: int, mode: str, processes: int = 8, shares_memory: bool = F
     """
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         address_file = Path(folder, "address")
-        command = [sys.executable, "-m", "paramserver.server", "--listen", "127.0.0.1:0", "--address-file"]
+        command = [
+            sys.executable,
+            "-m",
+            "paramserver.server",
+            "--no-state",
+            "--listen",
+            "127.0.0.1:0",
+            "--address-file",
+        ]
         server = stack.enter_context(subprocess.Popen([*command, address_file], stderr=subprocess.DEVNULL))
         stack.callback(server.kill)
         address = wait_for_address(f"@{address_file}", TIMEOUT_S)

@@ -185,7 +185,7 @@ def _process(*arguments: str, **variables: str) -> Iterator[None]:
 def _on_new_server(run: Callable[[str, int, str], Run], seed: int, mode: str) -> Run:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "address")
-        with _process("serve", "--listen", "127.0.0.1:0", "--address-file", str(file)):
+        with _process("serve", "--no-state", "--listen", "127.0.0.1:0", "--address-file", str(file)):
             while not file.exists():
                 time.sleep(0.05)
             return run(file.read_text(encoding="utf-8").strip(), seed, mode)

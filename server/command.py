@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated
 
 import typer
 from threadpoolctl import threadpool_limits
 
+from paramserver.server.default_state import default_state
 from paramserver.server.partition.embeddings import row_kernels
 from paramserver.system.linux.malloc import keep_freed_memory
 from paramserver.system.signals import exit_now
@@ -21,7 +23,7 @@ from paramserver.system.sockets import run
 from paramserver.wire.command_line import LogFormat, LogFormatOption
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.methods import Loader, load_nothing
-from paramserver.wire.limits import KEPT_JOBS, MAX_FINISHED, QUOTA_GB
+from paramserver.wire.limits import QUOTA_GB
 from paramserver.wire.logs import log_to_stderr, report_error
 from paramserver.wire.security.backup_key import restore_key
 from paramserver.wire.security.keys import ensure_server_key, use_no_key
@@ -71,24 +73,31 @@ def serve(
     state: Annotated[
         Path | None,
         typer.Option(
-            metavar="DIR", readable=False, help="Save jobs in this directory, and continue them after a restart."
+            metavar="DIR",
+            readable=False,
+            help="Save jobs in this directory, and continue them after a restart.",
+            show_default="a folder for the port or socket in ~/.local/state/paramserver",
         ),
     ] = None,
+    no_state: Annotated[
+        bool,
+        typer.Option("--no-state", help="Save nothing. A result is lost when the next job starts or the server stops."),
+    ] = False,
     keep_jobs: Annotated[
-        int,
+        int | None,
         typer.Option(
             min=1,
-            max=MAX_FINISHED,
             metavar="N",
-            help="Keep the results of this many earlier jobs of each key in --state.",
+            help="Keep only the results of each key's last N earlier jobs, and delete older ones.",
+            show_default="keep all",
         ),
-    ] = KEPT_JOBS,
+    ] = None,
     quota: Annotated[
         float,
         typer.Option(
             metavar="GB",
-            help="Disk space in --state for each named key's waiting jobs. Its running job and its finished jobs each "
-            "get as much again; beyond that, its very large and its oldest results are deleted.",
+            help="Disk space for each named key's waiting jobs. Its running job and its finished jobs each get as "
+            "much again; beyond that, its new jobs are refused.",
         ),
     ] = QUOTA_GB,
     partition: Annotated[
@@ -155,11 +164,18 @@ def serve(
         )
     if not quota > 0:
         context.fail(f"--quota {quota:g}: give a number of GB above 0")
+    if no_state and state is not None:
+        context.fail("--no-state cannot be combined with --state: leave out one of them")
     load = _choose_loader(context, base, unrestricted)
     log_to_stderr(log_format)
     keep_freed_memory()
     row_kernels.loader.allow()
+    # The process ends without unwinding, which releases the lock.
+    held = ExitStack()
     try:
+        app.check_listen(listen)
+        if state is None and not no_state:
+            state = held.enter_context(default_state(listen, place, insecure))
         if state is not None:
             # Check this first, because setting up the key moves it out of a backup.
             check_state_directory(state)

@@ -53,7 +53,7 @@ def check_parts(state: Path) -> None:
     with ExitStack() as stack:
         folders = folders_of(state, partitions)
         directories = [stack.enter_context(closing(StateDirectory(folder, read_only=True))) for folder in folders]
-        _common_version(directories, directories[0].pop_newest())
+        common_version(directories, directories[0].pop_newest())
 
 
 def newest_common_state(directories: Sequence[StateDirectory], newest: Snapshot | None, load: Loader) -> list[Snapshot]:
@@ -65,7 +65,7 @@ def newest_common_state(directories: Sequence[StateDirectory], newest: Snapshot 
     Raises:
         StateError: if the servers have no version in common.
     """
-    if (version := _common_version(directories, newest)) is None:
+    if (version := common_version(directories, newest)) is None:
         return []
     first = read_version(directories[0], version, load)
     snapshots = [first]
@@ -82,7 +82,8 @@ def newest_common_state(directories: Sequence[StateDirectory], newest: Snapshot 
     return snapshots
 
 
-def _common_version(directories: Sequence[StateDirectory], newest: Snapshot | None) -> int | None:
+def common_version(directories: Sequence[StateDirectory], newest: Snapshot | None) -> int | None:
+    """Return the version of `newest_common_state`; None if that is empty. See there for the errors."""
     ranges_by_server = [
         [(reach.version, reach.last) for reach in directory.restorable.ranges()] for directory in directories
     ]

@@ -87,7 +87,7 @@ def test_the_version_tells_commits_and_edits_apart(clone: Path, tmp_path: Path) 
         return subprocess.check_output([*git, "rev-parse", "HEAD"], cwd=clone, text=True)[:10]
 
     def version_in(folder: Path) -> str:
-        program = "from paramserver.cli.version import describe_version; print(describe_version())"
+        program = "from paramserver.wire.versions import describe_version; print(describe_version())"
         return subprocess.check_output([sys.executable, "-c", program], cwd=folder, text=True)
 
     first = commit()

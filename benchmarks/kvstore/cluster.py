@@ -87,7 +87,7 @@ class Cluster:
         self._env[KEY_VARIABLE] = INSECURE if system == "tcp" else new_key()
         servers = []
         for number, (host, address) in enumerate(zip(hosts, addresses, strict=True)):
-            options = ["--listen", address, "--partition", f"{number}/{len(hosts)}"]
+            options = ["--no-state", "--listen", address, "--partition", f"{number}/{len(hosts)}"]
             if number == 0 and len(hosts) > 1:
                 options += ["--peers", ",".join(addresses[1:])]
             if system == "tcp":

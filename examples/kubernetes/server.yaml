@@ -14,6 +14,8 @@ spec:
       restartPolicy: Never
       serviceAccountName: training
       enableServiceLinks: false
+      # The last snapshot of a server in this pod may take ten minutes.
+      terminationGracePeriodSeconds: 660
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001

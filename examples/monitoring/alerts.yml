@@ -8,7 +8,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The server at {{ $labels.instance }} has ended, hangs or cannot be reached."
-          description: Read its log. A server with --state continues its job when it starts again.
+          description: Read its log. A server continues its job when it starts again.
 
       # Raise `for` if one step, a validation or reading the data takes longer than 15 minutes.
       - alert: ParamserverJobStalled

@@ -10,6 +10,7 @@ from dataclasses import replace
 from paramserver.server.controller.history import History
 from paramserver.server.jobs.followers import Followers
 from paramserver.server.jobs.job_list import JobList
+from paramserver.server.jobs.quotas import Quotas
 from paramserver.server.jobs.results import SavedResult, describe_part
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
@@ -30,7 +31,10 @@ MAX_CACHED_RESULTS = 2
 class EarlierJobs:
     """Reads the last snapshots of earlier jobs from the servers' disks. Belongs to the event loop."""
 
-    def __init__(self, directory: StateDirectory | None, followers: Followers, job_list: JobList) -> None:
+    def __init__(
+        self, directory: StateDirectory | None, followers: Followers, job_list: JobList, quotas: Quotas
+    ) -> None:
+        self._quotas = quotas
         self._directory = directory
         self._followers = followers
         self._job_list = job_list
@@ -49,7 +53,7 @@ class EarlierJobs:
         Raises:
             StateError: if that fails.
         """
-        if self._directory is not None:
+        if self._directory is not None and self._directory.results.files_of(job_id):
             await asyncio.get_running_loop().run_in_executor(None, self._directory.results.remove, job_id)
 
     @asynccontextmanager
@@ -121,7 +125,7 @@ class EarlierJobs:
             return f"its last snapshot in {files[-1].parent} is damaged or missing; nothing was deleted. Restore it"
         self._followers.check()
         parts = await asyncio.gather(*(remote.finished(job_id) for remote in self._followers.remotes))
-        if local is None and not directory.results.retention_by_job.get(job_id, False):
+        if local is None and not self._quotas.retention_by_job.get(job_id, False):
             # The result has expired. The followers delete their parts when the next job starts.
             return ""
         versions = [0 if part is None else part.version for part in (local, *parts)]
@@ -177,7 +181,7 @@ class EarlierJobs:
             had_result = record.has_trained or end.status == "done"
             lost = ", and the server no longer has its parameters" if had_result else ""
             if lost and self._directory is None:
-                lost += ", because it runs without --state"
+                lost += ", because it runs with --no-state"
             elif lost and (remains := await self.describe_remains(job_id)):
                 lost += f": {remains}"
             raise error_class(f"the job {end}{lost}")

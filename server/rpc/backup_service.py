@@ -15,7 +15,7 @@ from paramserver.server.rpc.caller import AbortOnError, Context, caller_address
 from paramserver.server.storage.open_files import OpenFiles
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
-from paramserver.wire.errors import RequestError, from_rpc_error
+from paramserver.wire.errors import RequestError, Unreachable, from_rpc_error
 from paramserver.wire.logs import event
 from paramserver.wire.security.keys import own_key
 from paramserver.wire.security.named_keys import signer_of
@@ -38,38 +38,49 @@ class BackupService(rpc.BackupServiceServicer):
     async def Backup(self, request: pb.BackupRequest, context: Context) -> AsyncIterator[pb.BackupResponse]:
         """Stream the files of this server and of its followers."""
         jobs = self._jobs
-        streams = [self._local_stream()]
+        streams = {0: self._local_stream()}
+        gaps = []
+        # Unless the caller accepts a missing server, the error makes it try again.
+        tolerated = (Unreachable,) if request.accepts_missing_servers else ()
         async with AbortOnError(context), AsyncExitStack() as opened:
             async with AsyncExitStack() as held:
                 if isinstance(jobs, JobManager):
-                    await held.enter_async_context(jobs.pin_snapshot())
-                    streams += [_follower_stream(remote.address) for remote in jobs.followers.remotes]
+                    try:
+                        gaps.append(await held.enter_async_context(jobs.pin_snapshot()))
+                    except tolerated as error:
+                        gaps.append(f"a new snapshot: {error}")
+                    streams |= dict(enumerate(map(_follower_stream, jobs.followers.addresses), start=1))
                 elif not request.is_from_coordinator:
                     raise RequestError(f"this is {jobs.place}: name the coordinator (partition 0) instead")
-                first_messages = []
-                for stream in streams:
+                first_messages = {}
+                for partition, stream in streams.items():
                     await opened.enter_async_context(aclosing(stream))
-                    first_messages.append(await anext(stream))
+                    try:
+                        first_messages[partition] = await anext(stream)
+                    except tolerated as error:
+                        gaps.append(f"the files of partition {partition}: {error}")
             address = caller_address(context)
             log.info("a backup was started by %s", address, extra=event("backup_started", address=address))
-            total_bytes = sum(message.total_bytes for message in first_messages)
-            yield pb.BackupResponse(signer=first_messages[0].signer, total_bytes=total_bytes)
-            for partition, stream in enumerate(streams):
-                async for piece in stream:
-                    if len(streams) > 1:
+            total_bytes = sum(message.total_bytes for message in first_messages.values())
+            yield pb.BackupResponse(signer=first_messages[0].signer, total_bytes=total_bytes, gaps=filter(None, gaps))
+            for partition in first_messages:
+                async for piece in streams[partition]:
+                    if len(streams) > 1 and piece.path:
                         piece.path = f"server-{partition}/{piece.path}"
                     yield piece
 
     async def _local_stream(self) -> _BackupStream:
         if (directory := self._jobs.directory) is None:
             server = self._jobs.place if self._jobs.place.partitions > 1 else "this server"
-            raise RequestError(f"{server} saves nothing that could be backed up: start it with --state DIR")
+            raise RequestError(f"{server} saves nothing that could be backed up: start it without --no-state")
         with closing(OpenFiles(directory.path)) as files:
             await files.open_all()
             key = own_key()
             yield pb.BackupResponse(signer=signer_of(key) if key else "", total_bytes=files.nbytes)
             async for path, payload in files.pieces():
                 yield pb.BackupResponse(path=path, payload=payload)
+            for error in files.errors.values():
+                yield pb.BackupResponse(gaps=[error])
 
 
 async def _follower_stream(follower: str) -> _BackupStream:

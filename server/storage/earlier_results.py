@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from paramserver.server.storage.locked_folder import (
-    DISK_FAULTS,
-    LockedFolder,
-    as_state_error,
-)
+from paramserver.server.storage.locked_folder import DISK_FAULTS, LockedFolder, as_state_error
 from paramserver.snapshots.files import (
     FINISHED_FOLDER,
     metadata_unless_damaged,
@@ -34,16 +31,13 @@ _KEPT_PER_JOB = 2
 class EarlierResults:
     """Adds, reads and removes the files."""
 
-    def __init__(self, folder: LockedFolder, kept_jobs: int) -> None:
+    def __init__(self, folder: LockedFolder) -> None:
         self._folder = folder
         self.path = folder.path / FINISHED_FOLDER
-        self.kept_jobs = kept_jobs
-        #: Whether the result of each job stays, see `Quotas`. Of all other jobs, the last `kept_jobs` stay.
-        self.retention_by_job: Mapping[str, bool] = {}
-        #: The job of each file that was read.
-        self._finished_ids: dict[Path, str] = {}
+        #: The file and the job of each snapshot that was added or read, by its name. Several threads change it.
+        self._known: dict[str, tuple[Path, str]] = {}
 
-    def add(self, file: Path) -> None:
+    def add(self, file: Path, job_id: str) -> None:
         """Keep a snapshot durably. The caller holds `LockedFolder.writing`.
 
         Raises:
@@ -56,6 +50,11 @@ class EarlierResults:
             self._folder.sync()
         except OSError as error:
             raise StateError(f"cannot keep the last job's result {file} in {self.path}: {error.strerror}") from None
+        self._known[file.name] = self.path / file.name, job_id
+
+    def files_of(self, job_id: str) -> list[Path]:
+        """Return the files of a job that this process has seen, without reading the folder."""
+        return [file for file, owner in [*self._known.values()] if owner == job_id]
 
     def _link_or_copy(self, file: Path, target: Path) -> None:
         # Do not move the file, because it must stay in place until the new job has a snapshot.
@@ -80,17 +79,13 @@ class EarlierResults:
         Raises:
             StateError: if a file or their folder cannot be read.
         """
-        ids = {}
         results = dict[str, list[Path]]()
         for file in self._files():
             with unless_removed():
-                if file in self._finished_ids:
-                    ids[file] = self._finished_ids[file]
-                elif metadata := metadata_unless_damaged(file):
-                    ids[file] = metadata["job_id"]
-                job_id = ids.get(file, file.name)
+                if file.name not in self._known and (metadata := metadata_unless_damaged(file)):
+                    self._known[file.name] = file, metadata["job_id"]
+                _, job_id = self._known.get(file.name, (file, file.name))
                 results[job_id] = [*results.pop(job_id, ()), file]
-        self._finished_ids = ids
         return results
 
     def _files(self) -> list[Path]:
@@ -98,17 +93,18 @@ class EarlierResults:
             return snapshot_files(self.path)
         return []
 
-    def remove_old(self) -> None:
-        """Remove the results that are no longer retained; see `retention_by_job`. Disk errors are ignored."""
-        try:
-            results = self.by_job()
-        except StateError:
-            return
-        others = [job_id for job_id in results if job_id not in self.retention_by_job][-self.kept_jobs :]
-        for job_id, files in results.items():
-            for file in files[:-_KEPT_PER_JOB] if self.retention_by_job.get(job_id, job_id in others) else files:
+    def remove_old(self, retention_by_job: Mapping[str, bool]) -> None:
+        """Remove the jobs that are marked as not retained, and the outdated results of the others. Errors are ignored.
+
+        This does not read the folder, so that many results do not slow down the start of a job.
+        """
+        counts = Counter[str]()
+        for name, (file, job_id) in sorted(self._known.copy().items(), reverse=True):
+            counts[job_id] += 1
+            if counts[job_id] > _KEPT_PER_JOB or not retention_by_job.get(job_id, True):
                 with suppress(OSError):
-                    file.unlink()
+                    file.unlink(missing_ok=True)
+                    self._known.pop(name, None)
 
     def headers(self) -> Iterator[tuple[Path, dict[str, Any]]]:
         """Yield the last snapshot of each earlier job, the oldest first, with the result of `read_metadata`.
@@ -132,6 +128,7 @@ class EarlierResults:
             if files := self.by_job().get(job_id):
                 for file in files:
                     file.unlink()
+                    self._known.pop(file.name, None)
                 disk.sync_folder(self.path)
 
     def read(self, job_id: str) -> Snapshot | None:

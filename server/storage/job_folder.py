@@ -19,12 +19,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from paramserver.server.storage.earlier_results import EarlierResults
+from paramserver.server.storage.file_checks import FileChecks
 from paramserver.server.storage.fresh_start import check_fresh_start
-from paramserver.server.storage.locked_folder import (
-    PARTIAL_FILE,
-    LockedFolder,
-    as_state_error,
-)
+from paramserver.server.storage.locked_folder import PARTIAL_FILE, LockedFolder, as_state_error
 from paramserver.server.storage.skipped import move_aside, remove_skipped, skipped_files
 from paramserver.server.storage.wal_reader import reach, remove_segments, segments
 from paramserver.snapshots.files import (
@@ -84,6 +81,7 @@ class JobFolder:
         self.damaged: dict[Path, str] = {}
         #: Versions of θ in the files that this process has read or written.
         self.versions: dict[Path, int] = {}
+        self.checks = FileChecks()
         #: The content of `newest-*`; None if there is no such file.
         self._record: Newest | None = None
         #: First snapshots of refused jobs that could be neither synced nor removed.
@@ -128,6 +126,7 @@ class JobFolder:
                     log.error("%s; continuing from the one before it", reason)
                 self.intact = files
                 self.versions[files[-1]] = snapshot.version
+                self.checks.note_good(files[-1])
                 self.job_id = snapshot.job_id
                 log.info("found %s of version %d", files[-1], snapshot.version)
                 return snapshot
@@ -144,9 +143,7 @@ class JobFolder:
             StateError: see `save`.
         """
         self._archive_before(snapshot)
-        saved = self._save(snapshot, self.next_tag(snapshot.job_id))
-        self._results.remove_old()
-        return saved
+        return self._save(snapshot, self.next_tag(snapshot.job_id))
 
     def next_tag(self, job_id: str) -> str:
         """Return the tag that the files of a job get if it is the next to begin."""
@@ -262,11 +259,12 @@ class JobFolder:
                     raise
             self.job_id = snapshot.job_id
             self.tag = tag
-            older = [path for path in self.intact if tag_of(path) == tag]
+            older = [path for path in self.intact if tag_of(path) == tag and path not in self.checks.faults]
             older = older[1 - KEPT_SNAPSHOTS :] if common is None else self._one_per_version(older, common)
             self.intact = [*older, file]
             self.versions = {path: version for path, version in self.versions.items() if path in self.intact}
             self.versions[file] = snapshot.version
+            self.checks.note_good(file)
             if common is None:
                 self._record_newest()
             elif not self.has_lost_snapshot:
@@ -420,12 +418,24 @@ class JobFolder:
             self._set_aside()
             self._remove_record()
         self._remove(lambda _file: True)
-        self._results.remove_old()
 
     def _archive_before(self, snapshot: Snapshot, common: int | None = None) -> None:
         """Keep the current job's result, unless this snapshot continues that job."""
         if snapshot.job_id != self.job_id or snapshot.parameters is None:
             self.archive(common)
+
+    def check_result(self, common: int | None = None, trusts_disk: bool = False) -> int | None:
+        """Check the snapshot that `archive` would keep. Return its version if it has to be saved again, or else None.
+
+        For `trusts_disk`, see `FileChecks.check`.
+        """
+        with self._folder.writing:
+            file = self._result_file(common)
+            return None if file is None or self.checks.check(file, trusts_disk) else self.versions.get(file)
+
+    def _result_file(self, common: int | None) -> Path | None:
+        files = self.intact if common is None else self._one_per_version(self.intact, common)
+        return files[-1] if files else None
 
     def archive(self, common: int | None = None) -> None:
         """Keep the last parameters of the job that is being replaced. This deletes nothing.
@@ -434,15 +444,19 @@ class JobFolder:
             common: on a follower, the newest version that all servers have. A part of a later one would be useless.
 
         Raises:
-            StateError: if they cannot be kept.
+            StateError: if they cannot be kept, or have failed `check_result`.
         """
         with self._folder.writing:
-            files = self.intact if common is None else self._one_per_version(self.intact, common)
-            newest = files[-1] if files else None
+            newest = self._result_file(common)
             # A job without updates can start again, unless that would undo a `set`.
             if newest is None or not (self.versions.get(newest) or _has_changes(newest)):
                 return
-            self._results.add(newest)
+            if fault := self.checks.faults.get(newest):
+                raise StateError(
+                    f"{fault}, and the next job would delete the one before it. Put the file back, continue that job "
+                    f"with `paramserver resume {self.job_id}`, or give it up with `paramserver delete {self.job_id}`"
+                )
+            self._results.add(newest, self.job_id)
             log.info(
                 "the saved result of the previous job (%s) is now in %s", self.job_id, self._results.path / newest.name
             )

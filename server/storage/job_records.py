@@ -23,6 +23,7 @@ from paramserver.system.file_writer import ScratchFile
 from paramserver.system.mapped_files import Content, content_of
 from paramserver.wire.errors import Busy, StateError, UnreadableFile
 from paramserver.wire.job.states import name_of_end
+from paramserver.wire.migrations import upgrade_record
 
 RECORDS_FILE = "jobs.json"
 
@@ -71,6 +72,8 @@ class JobRecord(BaseModel, frozen=True):
     has_warnings: bool = False
     #: The warning of a job that has fallen back to version 0 and ended there, because no snapshot of it is kept.
     fallback_warning: str = ""
+    #: Whether `finished/` should have a snapshot of the job. Only its owner or `serve --keep-jobs` ends that.
+    has_result: bool = False
 
     @property
     def has_trained(self) -> bool:
@@ -79,7 +82,9 @@ class JobRecord(BaseModel, frozen=True):
 
     @property
     def retention_priority(self) -> int:
-        """2 if the job has trained, 1 if it has only started, else 0. A job never evicts a higher-priority job."""
+        """3 with a result, 2 if it has trained, 1 if it has started, else 0. No job evicts one of a higher priority."""
+        if self.has_result:
+            return 3
         if self.has_trained:
             return 2
         return 1 if self.started_at > 0 else 0
@@ -97,6 +102,8 @@ class JobRecords:
         self._unnamed: dict[str, Content] = {}
         #: The content of the file; None if it is unknown.
         self._written: bytes | None = None
+        #: The last record of each job that was written, with its JSON. Of thousands, only one or two change at a time.
+        self._lines: dict[str, tuple[JobRecord, bytes]] = {}
 
     def read(self) -> list[JobRecord]:
         """Return the records.
@@ -110,7 +117,7 @@ class JobRecords:
         if not file.exists():
             return []
         try:
-            return _LIST.validate_json(file.read_bytes())
+            records = _LIST.validate_json(file.read_bytes())
         except OSError as error:
             raise UnreadableFile.of(file, error) from None
         except ValidationError:
@@ -118,6 +125,7 @@ class JobRecords:
                 f"{file} is damaged. Restore it from a backup, or delete it: the server then forgets the "
                 "waiting jobs, and the names and owners of the others"
             ) from None
+        return [JobRecord(**upgrade_record(dict(each))) for each in records]
 
     def write(self, records: list[JobRecord]) -> None:
         """Replace the records durably, and remove the snapshots that they do not name.
@@ -127,7 +135,7 @@ class JobRecords:
         """
         needed = {checksum for record in records for checksum in record.waiting}
         self._unnamed = {checksum: data for checksum, data in self._unnamed.items() if checksum in needed}
-        if self._directory is None or (text := _LIST.dump_json(records, indent=1)) == self._written:
+        if self._directory is None or (text := self._text_of(records)) == self._written:
             return
         self._written = None
         self._directory.write_file(RECORDS_FILE, [memoryview(text)])
@@ -137,6 +145,16 @@ class JobRecords:
             for file in [*self._directory.path.glob("waiting-*")]:
                 if file.name not in map(waiting_name, needed):
                     file.unlink()
+
+    def _text_of(self, records: Iterable[JobRecord]) -> bytes:
+        lines = {}
+        for record in records:
+            known = self._lines.get(record.job_id)
+            if known is None or known[0] is not record:
+                known = record, record.model_dump_json().encode()
+            lines[record.job_id] = known
+        self._lines = lines
+        return b"[\n%s\n]\n" % b",\n".join(line for _, line in lines.values())
 
     def write_snapshots(self, snapshots: Iterable[Snapshot]) -> tuple[str, ...]:
         """Keep snapshots durably, and return their checksums for `JobRecord.waiting`.

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Iterable
+from pathlib import Path
 
 from google.protobuf import json_format
 
@@ -11,10 +13,31 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.system.new_files import PRIVATE_MODE, write_text
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotAllowed, NotSaved, RequestError, StateError, Unreachable, did_you_mean
+from paramserver.wire.security.backup_key import KEYS_FILE, NAMED_KEYS_FILE
 from paramserver.wire.security.named_keys import ROOT, Holder
 
-#: The file of the list in a state directory.
-KEYS_FILE = "keys.json"
+log = logging.getLogger(__name__)
+
+
+def read_keys(file: Path) -> list[pb.KeyEntry]:
+    """Return the entries of a saved list; none if the file does not exist.
+
+    Raises:
+        StateError: if it cannot be read.
+    """
+    try:
+        entries = json_format.Parse(file.read_bytes(), pb.KeyEntries(), ignore_unknown_fields=True).keys
+        for entry in entries:
+            # Fails if the id is damaged.
+            int(entry.id, 16)
+    except FileNotFoundError:
+        return []
+    except (OSError, ValueError, json_format.ParseError) as error:
+        raise StateError(
+            f"the list of named keys {file} cannot be read: {error}. Restore it from a backup, or delete it and "
+            "add the keys again"
+        ) from None
+    return [*entries]
 
 
 class KeyList:
@@ -36,18 +59,13 @@ class KeyList:
         self.on_change: list[Callable[[], None]] = []
         if self._directory is None:
             return
-        file = self._directory.path / KEYS_FILE
-        try:
-            self.replace(json_format.Parse(file.read_bytes(), pb.KeyEntries(), ignore_unknown_fields=True).keys)
-            # Fails if an id is damaged.
-            self._newest()
-        except FileNotFoundError:
-            pass
-        except (OSError, ValueError, json_format.ParseError) as error:
-            raise StateError(
-                f"the list of named keys {file} cannot be read: {error}. Restore it from a backup, or delete it and "
-                "add the keys again"
-            ) from None
+        self.replace(read_keys(self._directory.path / KEYS_FILE))
+        if (saved := self._directory.path / NAMED_KEYS_FILE).exists() and not self.entries:
+            log.warning(
+                "the named keys in %s are not accepted, because a backup cannot know of later revocations. To bring "
+                "them back, use `paramserver restore --keys`",
+                saved,
+            )
 
     def check(self, holder: Holder) -> None:
         """Check that a key is valid.
@@ -78,9 +96,7 @@ class KeyList:
             RequestError: if the name has a valid key and `replace` is not set, or the list cannot be saved.
         """
         if self._directory is None:
-            raise RequestError(
-                "this server would forget a named key when it restarts: start it with `paramserver serve --state DIR`"
-            )
+            raise RequestError("this server would forget a named key when it restarts: start it without --no-state")
         if (before := self.entries.get(holder.name)) is not None and not (before.revoked_s or replace):
             raise RequestError(
                 f"there is already a key {holder.name}, with the role {before.role}: choose another name, or use "

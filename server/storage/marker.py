@@ -9,14 +9,14 @@ from pathlib import Path
 
 from paramserver.snapshots.files import FINISHED_FOLDER, snapshot_files
 from paramserver.wire.errors import UnreadableFile
-from paramserver.wire.versions import MARKER_FILE, VERSION, marker_fields
+from paramserver.wire.versions import MARKER_FILE, STATE_FORMAT, is_sealed, sealed, writer
 
 log = logging.getLogger(__name__)
 
 
-def marker_text(starts: int, written_by: str = VERSION) -> str:
-    """Return the content of the marker after this number of starts, the last of them by version `written_by`."""
-    return json.dumps(marker_fields(starts, written_by)) + "\n"
+def marker_text(starts: int) -> str:
+    """Return the content of the marker after this number of starts."""
+    return json.dumps(sealed({"format": STATE_FORMAT, "written_by": writer(), "starts": starts})) + "\n"
 
 
 def is_state_directory(path: Path) -> bool:
@@ -28,16 +28,13 @@ def is_state_directory(path: Path) -> bool:
 def read_marker(marker: Path) -> int:
     """Return the number of earlier starts, or a higher number if the file is damaged or missing.
 
-    Call `check_state_directory` first. Otherwise a marker in another format is treated as damaged.
+    Call `check_state_directory` first. Otherwise the marker of a newer format would be replaced.
 
     Raises:
         UnreadableFile: if the file cannot be read.
     """
     try:
-        text = marker.read_bytes()
-        fields = json.loads(text)
-        # A marker that has overwritten a longer one is padded with spaces.
-        if text.rstrip(b" ") == marker_text(fields["starts"], fields["written_by"]).encode():
+        if is_sealed(fields := dict(json.loads(marker.read_bytes()))):
             return int(fields["starts"])
     except (FileNotFoundError, ValueError, KeyError, TypeError, RecursionError):
         pass

@@ -33,8 +33,10 @@ class OpenFiles:
         self._path = path
         #: The open files by their paths in the directory.
         self._files: dict[str, BinaryIO] = {}
-        #: The inode and the size of each of `_files`.
+        #: The inode and the size of each of `_files` and `errors`.
         self._opened: dict[str, tuple[int, int]] = {}
+        #: Why each of the other files could not be opened, or read to its end.
+        self.errors: dict[str, str] = {}
 
     async def open_all(self) -> None:
         """Open all files.
@@ -65,17 +67,26 @@ class OpenFiles:
 
     def _reopen_changed(self, listing: dict[str, tuple[int, int]]) -> None:
         for name, _ in self._opened.items() - listing.items():
-            self._files.pop(name).close()
+            if self.errors.pop(name, None) is None:
+                self._files.pop(name).close()
             del self._opened[name]
         # Leave a quarter of the file descriptors for snapshots and new connections.
         highest = raise_descriptor_limit() * 3 // 4
         for name in listing.keys() - self._opened.keys():
-            with suppress(FileNotFoundError):
+            try:
                 self._files[name] = file = (self._path / name).open("rb")
-                stat = os.fstat(file.fileno())
-                self._opened[name] = stat.st_ino, stat.st_size
-                if file.fileno() > highest:
-                    raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), f"the {len(listing)} files in {self._path}")
+            except FileNotFoundError:
+                continue
+            except OSError as error:
+                if error.errno in (errno.EMFILE, errno.ENFILE):
+                    raise
+                self.errors[name] = f"{self._path / name}, which the server cannot open: {error.strerror}"
+                self._opened[name] = listing[name]
+                continue
+            stat = os.fstat(file.fileno())
+            self._opened[name] = stat.st_ino, stat.st_size
+            if file.fileno() > highest:
+                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), f"the {len(listing)} files in {self._path}")
 
     @property
     def nbytes(self) -> int:
@@ -85,19 +96,21 @@ class OpenFiles:
     async def pieces(self) -> AsyncIterator[tuple[str, bytes]]:
         """Yield the content of one file after another, with its path. An empty file has one empty piece.
 
-        Raises:
-            StateError: if a file cannot be read.
+        If a file cannot be read, it is added to `errors`, and the next one follows.
         """
-        for name, (_, size) in sorted(self._opened.items()):
+        for name in sorted(self._files):
+            _, size = self._opened[name]
             with self._files.pop(name) as file:
                 for start in range(0, max(size, 1), _PIECE_BYTES):
                     count = min(size - start, _PIECE_BYTES)
                     try:
                         piece = await asyncio.to_thread(file.read, count)
                     except OSError as error:
-                        raise StateError(f"the server cannot read {self._path / name}: {error.strerror}") from None
+                        self.errors[name] = f"{self._path / name}, which the server cannot read: {error.strerror}"
+                        break
                     if len(piece) < count:
-                        raise StateError(f"another process has shortened {self._path / name}: repeat the backup")
+                        self.errors[name] = f"{self._path / name}, which another process has shortened"
+                        break
                     yield name, piece
 
     def close(self) -> None:
@@ -110,8 +123,16 @@ def _walk(folder: str, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]
     """Yield the files below a folder, except unfinished ones, which are hidden or end in `.partial`."""
     for entry in [*os.scandir(folder)]:
         if is_transferable(entry.name) and not entry.name.endswith(".partial"):
-            with suppress(FileNotFoundError):
-                if entry.is_dir():
+            try:
+                is_folder = entry.is_dir()
+                stat = entry.stat() if entry.is_file() else None
+            except FileNotFoundError:
+                continue
+            except OSError:
+                # Opening the file will fail too, and that is reported.
+                is_folder, stat = False, os.stat_result((0,) * 10)
+            if is_folder:
+                with suppress(FileNotFoundError):
                     yield from _walk(entry.path, f"{prefix}{entry.name}/")
-                elif entry.is_file():
-                    yield prefix + entry.name, entry.stat()
+            elif stat is not None:
+                yield prefix + entry.name, stat

@@ -14,15 +14,11 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.files import snapshot_files
 from paramserver.snapshots.snapshot import Snapshot
 
-#: The inode, the size, and the times of the last write and of the last change of any kind.
-_FileStatus = tuple[int, int, int, int]
-
 
 class _Last(NamedTuple):
     saved: Saved
     #: See `Snapshot.fingerprint`.
     fingerprint: bytes
-    status: _FileStatus
 
 
 class Pending(NamedTuple):
@@ -47,7 +43,7 @@ class SnapshotWriter:
         """Like `JobFolder.write_pending`, but write nothing if the snapshot is on disk already."""
         fingerprint = snapshot.fingerprint
         last = self._last
-        if last is not None and last.fingerprint == fingerprint and last.status == self._status(last.saved.file):
+        if last is not None and last.fingerprint == fingerprint and self._is_in_place(last.saved.file):
             snapshot.release()
             return Pending(fingerprint, last.saved)
         return Pending(fingerprint, self._directory.snapshots.write_pending(snapshot, is_cancelled))
@@ -57,17 +53,14 @@ class SnapshotWriter:
         if isinstance(pending.file, Saved):
             return pending.file
         saved = self._directory.snapshots.save(snapshot, common, pending.file)
-        status = self._status(saved.file)
-        self._last = None if status is None else _Last(saved, pending.fingerprint, status)
+        self._last = _Last(saved, pending.fingerprint)
         return saved
 
-    def _status(self, file: Path) -> _FileStatus | None:
-        """Return None unless a restart would continue from this file."""
+    def _is_in_place(self, file: Path) -> bool:
+        """Return whether a file is unchanged, and a restart would continue from it."""
+        snapshots = self._directory.snapshots
         try:
-            stat = file.stat()
-            is_newest = file == self._directory.snapshots.newest_file and snapshot_files(self._directory.path)[-1:] == [
-                file
-            ]
+            is_newest = file == snapshots.newest_file and snapshot_files(snapshots.path)[-1:] == [file]
         except OSError:
-            return None
-        return (stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns) if is_newest else None
+            return False
+        return is_newest and snapshots.checks.is_unchanged(file)

@@ -11,6 +11,7 @@ import socket
 import sys
 import zipfile
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -41,7 +42,7 @@ class Fixture(NamedTuple):
 
     @property
     def advice(self) -> str:
-        return f"the format has changed: raise {self.constant} and run `make formats`, see CONTRIBUTING.md"
+        return f"the format has changed: give a new field a default, or raise {self.constant}; see CONTRIBUTING.md"
 
     def copy(self) -> dict[str, Any]:
         """Copy the fixture to `stored` in the current directory, and return its expected results."""
@@ -54,6 +55,19 @@ RUNS = Fixture("runs", "STATE_FORMAT", STATE_FORMAT, samples.write_runs)
 PROGRAM = Fixture("program", "STATE_FORMAT", STATE_FORMAT, samples.write_program)
 SERVER = Fixture("server", "STATE_FORMAT", STATE_FORMAT, samples.write_server)
 ALL = MODELS, RUNS, PROGRAM, SERVER
+
+
+@contextmanager
+def unchanged(folder: Path) -> Iterator[None]:
+    """Check that the block changes nothing in a folder."""
+
+    def contents() -> dict[Path, object]:
+        paths = folder, *folder.rglob("*")
+        return {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in paths}
+
+    before = contents()
+    yield
+    assert contents() == before
 
 
 def kept_files(folder: Path) -> list[Path]:

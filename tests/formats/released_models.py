@@ -95,7 +95,7 @@ def _write_models() -> dict[str, Any]:
         result = ps.train(model, "table.csv", workers=0, run=False, progress=False, **settings)
         result.save(name)
         expected[name] = outputs(result.model)
-    # The command line saves a model only as a part of its run. Snapshots are not covered by the promise.
+    # The command line saves a model only as a part of its run. `released_states` covers its snapshots.
     expected["finished_run"] = outputs(samples.train(Path("finished_run")).model)
     shutil.rmtree("finished_run/state")
     return expected

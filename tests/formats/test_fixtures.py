@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import closing
 from pathlib import Path
 
@@ -19,6 +20,9 @@ from tests.support.security.named_keys import key_service
 
 pytestmark = pytest.mark.usefixtures("project")
 
+#: The fields that the format has gained since it got its number. Each has a default, so the fixtures still open.
+ADDED_FIELDS = "given", "has_result"
+
 
 def assert_same(found: list[float], expected: list[float], fixture: Fixture) -> None:
     # Processors round differently.
@@ -32,6 +36,7 @@ def test_new_files_have_the_shape_of_the_fixture(fixture: Fixture, project: Path
     (folder := project / "stored").mkdir()
     fixture.write(folder)
     now, before = shape_of(folder), shape_of(fixture.folder)
+    now = {line for line in now if not re.search(rf": ({'|'.join(ADDED_FIELDS)})\b", line)}
     assert now == before, f"{fixture.advice}\nnew: {sorted(now - before)}\ngone: {sorted(before - now)}"
 
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -21,9 +20,9 @@ from paramserver.training.runs.launch import Launch
 from paramserver.training.runs.launched_run import launch_job
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.backup_key import add_key
-from paramserver.wire.versions import FORMAT_FILE, MARKER_FILE, STATE_FORMAT, check_folder
+from paramserver.wire.versions import FORMAT_FILE, MARKER_FILE, STATE_FORMAT, check_folder, describe_version, writer
 from tests.formats import samples
-from tests.formats.fixtures import MODELS, RUNS, SERVER
+from tests.formats.fixtures import MODELS, RUNS, SERVER, unchanged
 from tests.support.command_line import run_cli
 from tests.support.processes.cluster import Cluster
 
@@ -38,28 +37,19 @@ def other_version(source: Path, file: str, offset: int | None, target: Path = OL
     shutil.copytree(source, target)
     Path("job.toml").write_text(JOB, encoding="utf-8")
     fields = json.loads((target / file).read_bytes())
-    reads = f", but this version of paramserver reads only format {fields['format']} and has changed nothing: use"
+    known = f"format {fields['format']}" if fields.get("kind") == "model" else f"the formats 8, 12 and {STATE_FORMAT}"
+    reads = f", but this version of paramserver reads only {known} and has changed nothing: use"
     if offset is None:
         (target / file).unlink()
         return f"{target} has no format number{reads}"
-    fields |= {"format": fields["format"] + offset, "written_by": "7.8.9"}
+    fields |= {"format": fields["format"] + offset, "written_by": "7.8.9+0123456789"}
     (target / file).write_text(json.dumps(fields), encoding="utf-8")
-    return f"{target} has format {fields['format']}{reads} the version that wrote it (paramserver 7.8.9)"
+    advice = "the version that wrote it (paramserver 7.8.9, commit 0123456789)"
+    return f"{target} has format {fields['format']}{reads} {advice}"
 
 
 def old_run(offset: int | None = -1, target: Path = OLD) -> str:
     return other_version(RUNS.folder / "unfinished", FORMAT_FILE, offset, target)
-
-
-@contextmanager
-def unchanged(folder: Path = OLD) -> Iterator[None]:
-    def contents() -> dict[Path, object]:
-        paths = folder, *folder.rglob("*")
-        return {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in paths}
-
-    before = contents()
-    yield
-    assert contents() == before
 
 
 @pytest.mark.parametrize("offset", [-1, 1, None])
@@ -75,7 +65,7 @@ def unchanged(folder: Path = OLD) -> Iterator[None]:
 )
 def test_python_refuses_a_model_or_a_run(use: Callable[[], object], source: Path, offset: int | None) -> None:
     sentence = other_version(source, FORMAT_FILE, offset)
-    with unchanged(), pytest.raises(RequestError, match=re.escape(sentence)):
+    with unchanged(OLD), pytest.raises(RequestError, match=re.escape(sentence)):
         use()
 
 
@@ -92,7 +82,7 @@ def test_python_refuses_a_model_or_a_run(use: Callable[[], object], source: Path
 )
 def test_a_command_refuses_a_run(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     sentence = old_run()
-    with unchanged():
+    with unchanged(OLD):
         assert run_cli(*command.split()) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert sentence in line
@@ -101,14 +91,14 @@ def test_a_command_refuses_a_run(command: str, capsys: pytest.CaptureFixture[str
 def test_a_plot_refuses_a_run() -> None:
     plot = pytest.importorskip("paramserver.lab.plot")
     sentence = old_run()
-    with unchanged(), pytest.raises(RequestError, match=re.escape(sentence)):
+    with unchanged(OLD), pytest.raises(RequestError, match=re.escape(sentence)):
         plot.read_without_model(OLD)
 
 
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_rank_refuses_a_run_without_recording_its_failure_there(rank: int) -> None:
     sentence = old_run()
-    with unchanged(), pytest.raises(RequestError, match=re.escape(sentence)):
+    with unchanged(OLD), pytest.raises(RequestError, match=re.escape(sentence)):
         launch_job(Launch(OLD, Group(rank=rank, world_size=2)), samples.table_job(), Path.cwd(), None)
 
 
@@ -127,7 +117,7 @@ def test_a_default_directory_of_another_version_is_skipped(command: str, name: s
     with unchanged(Path("runs", name)):
         assert run_cli(*command.split()) == (7 if name == "fails" else 0)
     (new,) = Path("runs").glob(f"*/{FORMAT_FILE}")
-    assert json.loads(new.read_bytes()) == {"kind": "run", "format": STATE_FORMAT, "written_by": ps.__version__}
+    assert json.loads(new.read_bytes()) == {"kind": "run", "format": STATE_FORMAT, "written_by": writer()}
 
 
 def test_a_folder_without_a_model_or_a_run_is_not_another_version() -> None:
@@ -145,7 +135,7 @@ def test_a_saved_model_does_not_depend_on_the_format_of_runs(monkeypatch: pytest
 def test_a_server_refuses_a_backup_and_leaves_its_key_there(cluster: Cluster, offset: int) -> None:
     sentence = other_version(SERVER.folder / "state", MARKER_FILE, offset)
     add_key(OLD)
-    with unchanged():
+    with unchanged(OLD):
         status, output = cluster.run("server", "--listen", "127.0.0.1:0", "--state", str(OLD))
     assert status == 2
     (line,) = output.splitlines()
@@ -155,7 +145,7 @@ def test_a_server_refuses_a_backup_and_leaves_its_key_there(cluster: Cluster, of
 @pytest.mark.parametrize("use", [StateDirectory, keep_only_snapshots])
 def test_a_state_directory_is_neither_opened_nor_cleaned(use: Callable[[Path], object]) -> None:
     sentence = other_version(SERVER.folder / "state", MARKER_FILE, -1)
-    with unchanged(), pytest.raises(RequestError, match=re.escape(sentence)):
+    with unchanged(OLD), pytest.raises(RequestError, match=re.escape(sentence)):
         use(OLD)
 
 
@@ -167,12 +157,16 @@ def test_a_cache_entry_of_another_format_is_not_used(monkeypatch: pytest.MonkeyP
     assert len(made) == 2
 
 
-def test_models_runs_and_state_name_the_installed_version() -> None:
+def test_models_runs_and_state_name_the_build_that_the_command_prints() -> None:
+    version, build = writer().split("+")
+    assert version == ps.__version__
+    assert re.fullmatch(r"(code\.)?[0-9a-f]{10}", build)
+    assert f" {build[-10:]}" in describe_version()
     samples.train(Path("run")).save("model")
     for file in (Path("model", FORMAT_FILE), Path("run", FORMAT_FILE), Path("run/state", MARKER_FILE)):
-        assert json.loads(file.read_bytes())["written_by"] == ps.__version__
+        assert json.loads(file.read_bytes())["written_by"] == writer()
     with safe_open(max(Path("run/state").glob("*.safetensors")), "numpy") as snapshot:
-        assert snapshot.metadata()["written_by"] == ps.__version__
+        assert snapshot.metadata()["written_by"] == writer()
 
 
 def test_a_model_of_a_later_version_loads_unless_it_has_a_new_setting() -> None:

@@ -79,7 +79,7 @@ def test_a_reader_of_a_failed_job_is_warned(address: str, caplog: pytest.LogCapt
     assert "job failed: the job has failed: the run diverged" in caplog.text
     with ps.Client(address) as client:
         assert [warning.topic for warning in client.status("failed").message.warnings] == [pb.TOPIC_FAILED]
-    with pytest.raises(ps.RequestError, match=r"has already ended \(failed: .*choose another name$"):
+    with pytest.raises(ps.RequestError, match=r"has already ended \(failed: .*choose another name, or delete [^.]*$"):
         train(address, "failed", line(SCALED), steps=1, learning_rate=1e300, finished_ok=True)
 
 

@@ -15,8 +15,9 @@ import grpc
 import psutil
 import pytest
 
-from paramserver.client.connection.backup import back_up
+from paramserver.client.connection import backup as backups
 from paramserver.models.files.archive import join_archive_chunks
+from paramserver.server.backup_check import find_gaps
 from paramserver.server.jobs.durability.recovery import newest_common_version
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.training.client import RunClient
@@ -26,6 +27,7 @@ from paramserver.wire.errors import NotAllowed, ParamserverError, RequestError, 
 from paramserver.wire.security import keys
 from paramserver.wire.security.named_keys import signer_of
 from paramserver.wire.transport.grpc_channels import add_port, open_channel
+from tests.support.command_line import run_cli
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 from tests.support.processes.servers import Servers, partitioned
 from tests.support.projects import FILES, job_in, write
@@ -35,17 +37,23 @@ from tests.support.workloads.partition_job import slow_job
 STEPS = 70
 
 
+def back_up(address: str, folder: Path, timeout_s: float) -> None:
+    assert not backups.back_up(address, folder, timeout_s, find_gaps).gaps
+
+
 def states_in(backup: Path) -> list[Path]:
     return sorted(mark.parent for mark in backup.rglob("server.json"))
 
 
 def restore(servers: Servers, backup: Path) -> None:
-    """Kill all servers, and start them on copies of a backup."""
-    for partition, (control, saved) in enumerate(zip(servers.controls, states_in(backup), strict=True)):
+    """Kill all servers, and start them on a restored backup."""
+    restored = backup.with_name(f"restored-{backup.name}")
+    assert run_cli("restore", str(backup), str(restored), "--keys") == 0
+    for partition, (control, saved) in enumerate(zip(servers.controls, states_in(restored), strict=True)):
         control.process.kill()
         control.process.wait()
         shutil.rmtree(state := servers.cluster.folder / f"state-{partition}")
-        shutil.copytree(saved, state)
+        saved.rename(state)
     for partition in reversed(range(servers.count)):
         servers.start(partition)
 
@@ -175,22 +183,9 @@ def test_a_stalled_client_holds_nothing_up_and_a_lost_one_leaves_no_file_open(cl
     until(lambda: not any(reading()), "the servers to close their files")
     with pytest.raises(RequestError, match="name the coordinator"):
         back_up(servers.controls[1].address, cluster.folder / "backup", DEADLINE_S)
-    servers.controls[1].process.kill()
+    control.process.kill()
     with pytest.raises(Unreachable):
         back_up(control.address, cluster.folder / "backup", 0.1)
-
-
-@pytest.mark.long
-def test_a_server_that_cannot_write_sends_its_last_snapshot(cluster: Cluster) -> None:
-    servers, backup = Servers(cluster, 1, keep=True), cluster.folder / "backup"
-    servers.workers("a")
-    servers.coordinator.train(slow_job(cluster, train__steps=5))
-    (cluster.folder / "state-0/snapshot.partial").mkdir()
-    # The server would not try to write if its last snapshot were unchanged.
-    os.utime(max(cluster.folder.glob("state-0/*.safetensors")), (0, 0))
-    back_up(servers.coordinator.address, backup, DEADLINE_S)
-    assert "snapshots have failed" in servers.coordinator.status().durability
-    assert restorable_version(backup) == 5
 
 
 def test_a_backup_has_the_newest_key_and_never_replaces_another(
@@ -217,7 +212,7 @@ def test_a_backup_has_the_newest_key_and_never_replaces_another(
 
 def test_a_server_without_state_and_an_existing_folder_are_refused(cluster: Cluster) -> None:
     address = cluster.server().address
-    with pytest.raises(RequestError, match="start it with --state"):
+    with pytest.raises(RequestError, match="without --no-state"):
         back_up(address, cluster.folder / "backup", DEADLINE_S)
     with pytest.raises(RequestError, match="exists already"):
         back_up(address, cluster.folder, DEADLINE_S)

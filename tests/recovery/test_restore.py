@@ -13,6 +13,7 @@ import pytest
 
 import paramserver as ps
 from paramserver.client.connection.backup import back_up
+from paramserver.server.backup_check import find_gaps
 from paramserver.server.restore import restore
 from paramserver.snapshots.files import snapshot_files
 from paramserver.wire.job.optimizer_section import OptimizerSection
@@ -29,7 +30,8 @@ KEYS = np.arange(50)
 def back_up_and_stop(servers: Servers) -> Path:
     """Back up servers, stop them, and put their state directories out of the way."""
     folder = servers.cluster.folder
-    back_up(servers.coordinator.address, backup := folder / f"backup-{len(servers.cluster.processes)}", DEADLINE_S)
+    backup = folder / f"backup-{len(servers.cluster.processes)}"
+    assert not back_up(servers.coordinator.address, backup, DEADLINE_S, find_gaps).gaps
     for partition in range(servers.count):
         assert servers.stop(partition) == 0
         (folder / f"state-{partition}").rename(folder / f"{backup.name}-old-{partition}")

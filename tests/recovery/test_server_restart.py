@@ -219,7 +219,7 @@ def test_a_graceful_shutdown_loses_nothing(cluster: Cluster) -> None:
 def test_without_a_state_directory_the_server_says_that_nothing_is_saved(cluster: Cluster) -> None:
     control = cluster.server()
     control.submit(slow_job(cluster))
-    assert "--state" in control.status().durability
+    assert "--no-state" in control.status().durability
     assert "nothing of this job survives the server process" in cluster.logs()
     with Client(control.address) as client, pytest.raises(RequestError, match="--state"):
         client.checkpoint()

@@ -13,6 +13,7 @@ import pytest
 
 from paramserver import Client
 from paramserver.server.rpc.permissions import PERMISSIONS
+from paramserver.training.client import RunClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire import limits
@@ -148,7 +149,7 @@ def test_a_key_with_a_full_quota_or_queue_is_refused_and_others_are_not(cluster:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("count", "limit"), [(1, "--quota=0.001"), (1, "--keep-jobs=1"), (2, "--keep-jobs=1")])
+@pytest.mark.parametrize(("count", "limit"), [(1, "--keep-jobs=1"), (2, "--keep-jobs=1")])
 def test_new_results_push_out_only_those_of_the_same_key(cluster: Cluster, count: int, limit: str) -> None:
     data(cluster.folder)
     others = [cluster.server("127.0.0.1:0", "--state", "other", "--partition", "1/2", limit) for _ in range(count - 1)]
@@ -165,16 +166,25 @@ def test_new_results_push_out_only_those_of_the_same_key(cluster: Cluster, count
     assert [job_id for job_id, owner in jobs.items() if has_result(owner, job_id)] == ["a", "b3", "b4"]
 
 
-def test_one_very_large_result_pushes_out_no_others(cluster: Cluster) -> None:
+def test_a_key_over_its_quota_loses_no_result_and_is_told_what_to_delete(cluster: Cluster) -> None:
     data(cluster.folder)
-    cluster.worker(admin := cluster.server("127.0.0.1:0", "--state", "state", "--quota", "0.001"), "w")
-    alice, _ = members(cluster, admin)
-    for job_id in ("old", "large", "new"):
-        upload(alice, job_id, 999_000 if job_id == "large" else 0)
+    admin = cluster.server("127.0.0.1:0", "--state", "state", "--quota", "0.001")
+    alice, bob = members(cluster, admin)
+    # The last job is accepted while the others have no result yet, so it is refused only when its turn comes.
+    for job_id in ("a", "b", "large", "late"):
+        upload(alice, job_id, 500_000 if job_id == "large" else 0)
         alice.submit(job(train__steps=2), job_id)
-        alice.finish()
-        alice.bits()
-    assert has_result(alice, "old")
+    bob.submit(job(train__steps=2), "bob")
+    cluster.worker(admin, "w")
+    with RunClient(admin.address) as client:
+        until(lambda: client.status("bob").state == "done", "the other key's job")
+        assert "its quota is 0.001 GB" in client.status("late").reason
+        with pytest.raises(grpc.RpcError, match=rf"`paramserver delete {client.status('large').name}`"):
+            alice.submit(job(train__steps=2), "next")
+        assert all(has_result(alice, job_id) for job_id in ("a", "b", "large"))
+        client.delete("large")
+    alice.submit(job(train__steps=2), "next")
+    assert alice.finish().state == "done"
 
 
 def test_a_model_beyond_the_quota_fails_its_job_with_the_reason(cluster: Cluster) -> None:

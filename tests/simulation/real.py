@@ -22,7 +22,7 @@ from paramserver.server.controller import controller
 from paramserver.server.controller.remote import remote_partition as links
 from paramserver.server.engine.engine import Engine
 from paramserver.server.follower import follower as following
-from paramserver.server.jobs import followers
+from paramserver.server.jobs import followers, quotas
 from paramserver.server.jobs import job_manager as jobs
 from paramserver.server.jobs.durability import checkpointer
 from paramserver.server.jobs.programs import program_jobs
@@ -205,6 +205,7 @@ def surroundings(
         put(links, "PartitionServiceStub", PartitionServiceStub)
         put(partition, "HEARTBEAT_INTERVAL_S", HEARTBEAT_INTERVAL_S)
         put(jobs, "gc", SimpleNamespace(collect=lambda: 0))
+        put(quotas, "shutil", SimpleNamespace(disk_usage=lambda _path: SimpleNamespace(free=FREE_BYTES)))
         put(disk, "fcntl", Flock())
         for module in (locked_folder, newest):
             put(module, "create", lambda path, _mode: path.open("wb"))

@@ -299,7 +299,6 @@ def test_a_change_is_refused_if_the_job_ends_while_the_change_waits_in_the_inbox
         user = world.users[0]
         await user.submit()
         await until(lambda: world.faults.progress["update"] == STEPS - 1)
-        await user.checkpoint()
         controller = world.coordinator.controller
         # This is how a snapshot delays all events while it copies a large θ.
         copying = world.hosts[0].process.start(asyncio.sleep(3))

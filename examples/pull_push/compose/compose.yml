@@ -22,6 +22,7 @@ services:
     pull_policy: never
     command: paramserver serve --listen 0.0.0.0:50051 --state state --address-file /tmp/ready
     healthcheck: { test: test -e /tmp/ready, start_period: 1m, start_interval: 1s }
+    stop_grace_period: 11m # the last snapshot may take ten minutes
     volumes: ["key:/job/key", "state:/job/state"]
     tmpfs: /tmp
     restart: on-failure

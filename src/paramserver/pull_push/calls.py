@@ -18,7 +18,7 @@ from paramserver.pull_push.arrays import select_rows
 from paramserver.pull_push.forks import check_not_forked
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, ProgramServiceStub
-from paramserver.wire.errors import NotReady, RequestError, Unreachable, from_rpc_error
+from paramserver.wire.errors import NotReady, NotSaved, RequestError, Unreachable, from_rpc_error
 from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import OUTAGE_LOG_DELAY_S
@@ -36,6 +36,9 @@ REMINDER_INTERVAL_S = 60.0
 
 #: The pause before a call is repeated.
 RETRY_DELAY_S = 0.1
+
+#: The longest pause between two attempts to write a snapshot.
+_MAX_DISK_RETRY_DELAY_S = 10.0
 
 
 class Calls:
@@ -135,8 +138,23 @@ class Calls:
         return bool(self._call(lambda: self._stub.StopProgram(request)).has_ended)
 
     def checkpoint(self, job_id: str) -> int:
-        """Make the servers write a snapshot of a job, and return its version; raise as `Client.checkpoint`."""
-        return int(self._call(lambda: self._control.Snapshot(pb.SnapshotRequest(job_id=job_id))).version)
+        """Make the servers write a snapshot of a job, and return its version. Wait for as long as a disk fails.
+
+        Raises:
+            NotReady, JobFailed: if the job has no θ to save.
+            RequestError: if the job has no snapshots at all.
+        """
+        request = pb.SnapshotRequest(job_id=job_id, waits_for_disk=True)
+        began = time.monotonic()
+        delay_s = RETRY_DELAY_S
+        while True:
+            try:
+                return int(self._call(lambda: self._control.Snapshot(request)).version)
+            except NotSaved as error:
+                self._log_wait(f"waiting until the server can write a snapshot: {error}", began)
+            time.sleep(delay_s)
+            # Each attempt copies θ, and may fill the disk again.
+            delay_s = min(2 * delay_s, _MAX_DISK_RETRY_DELAY_S)
 
     def read(self, job: str, selection: pb.Selection) -> tuple[dict[str, Array], int]:
         """Return a part of θ, and its version."""

@@ -30,12 +30,13 @@ from paramserver.wire.errors import JobError, StateError, UnreadableFile
 from paramserver.wire.job.schema import Changed, Job
 from paramserver.wire.job.states import Phase
 from paramserver.wire.limits import MAX_READABLE_HEADER_BYTES
+from paramserver.wire.migrations import check_not_script, upgrade_job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Table, initial_rows_metadata, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array, Layout, StreamedTensor, theta_sha256
 from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.tensors.tensor_file import Header, file_pieces, make_header, view_tensors
-from paramserver.wire.versions import STATE_FORMAT, VERSION, check_format, describe_writer
+from paramserver.wire.versions import STATE_FORMAT, check_format, describe_writer, writer
 
 _PARSE_ERRORS = ValueError, KeyError, TypeError, RecursionError, StopIteration, ParseError
 
@@ -147,7 +148,7 @@ class Snapshot:
 
     def _header(self, arrays: Mapping[str, Array | StreamedTensor], theta_hash: str) -> Header:
         record = self._record() | {"theta_sha256": theta_hash}
-        metadata = {"format": str(STATE_FORMAT), "written_by": VERSION, "snapshot": json.dumps(record)}
+        metadata = {"format": str(STATE_FORMAT), "written_by": writer(), "snapshot": json.dumps(record)}
         header = make_header(arrays, metadata)
         if len(header.data) > MAX_READABLE_HEADER_BYTES:
             raise JobError(
@@ -228,7 +229,9 @@ def parse(content: Content) -> Snapshot:
     # A snapshot has its own number, because it also travels between clients and servers.
     check_format("the file", "state", written, written_by)
     try:
-        snapshot = _from_record(json.loads(metadata["snapshot"]), arrays)
+        record = json.loads(metadata["snapshot"])
+        check_not_script("it", record["job"], written)
+        snapshot = _from_record(record, arrays)
         if differing := array_signatures(arrays) ^ array_signatures(snapshot._arrays()):
             raise ValueError(f"the array {min(differing)[0]!r} does not fit the job")
     except JobError as error:
@@ -274,7 +277,7 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
     for name in sorted(arrays):
         group, _, last = name.rpartition("/")
         groups[group][last] = arrays[name]
-    job = Job.from_dict(record["job"])
+    job = Job.from_dict(upgrade_job(record["job"]))
     stats = ParseDict(record["stats"], pb.DatasetStats()) if record["stats"] else None
     moments = None
     if stats is not None and "moments/mean" in arrays:

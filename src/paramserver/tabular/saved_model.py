@@ -20,7 +20,13 @@ from typing import NamedTuple
 import numpy as np
 from google.protobuf.json_format import ParseDict, ParseError
 
-from paramserver.models.files.saved_files import DATA_FILE, JOB_FILE, SCALING_FILE, THETA_FILE, stored_command
+from paramserver.models.files.saved_files import (
+    DATA_FILE,
+    SCALING_FILE,
+    THETA_FILE,
+    stored_command,
+    stored_job,
+)
 from paramserver.models.loading.error_text import safe_error_text
 from paramserver.system.mapped_files import content_of
 from paramserver.tabular.encoding import Encoding, Standardizer
@@ -59,7 +65,7 @@ def read_description(folder: Path) -> tuple[Job, Encoding]:
     check_folder(folder)
     check_not_program(folder)
     with _translate_read_errors(folder):
-        job = Job.from_json((folder / JOB_FILE).read_text(encoding="utf-8"))
+        job = stored_job(folder)
         stats = ParseDict(json.loads((folder / DATA_FILE).read_text(encoding="utf-8"))["stats"], pb.DatasetStats())
         scaling = read_tensors(folder / SCALING_FILE) if (folder / SCALING_FILE).exists() else None
         standardizer = None

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aparamserver/v1/admin.proto\x12\x0eparamserver.v1\"f\n\x08KeyEntry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x64\x65\x64_s\x18\x04 \x01(\x01\x12\x11\n\trevoked_s\x18\x05 \x01(\x01\x12\x0e\n\x06signer\x18\x06 \x01(\t\"4\n\nKeyEntries\x12&\n\x04keys\x18\x01 \x03(\x0b\x32\x18.paramserver.v1.KeyEntry\"<\n\rAddKeyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x0f\n\x07replace\x18\x03 \x01(\x08\"\x1d\n\x0e\x41\x64\x64KeyResponse\x12\x0b\n\x03key\x18\x01 \x01(\t\"\x11\n\x0fListKeysRequest\"J\n\x10ListKeysResponse\x12&\n\x04keys\x18\x01 \x03(\x0b\x32\x18.paramserver.v1.KeyEntry\x12\x0e\n\x06signer\x18\x02 \x01(\t\" \n\x10RevokeKeyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x13\n\x11RevokeKeyResponse\",\n\rBackupRequest\x12\x1b\n\x13is_from_coordinator\x18\x01 \x01(\x08\"T\n\x0e\x42\x61\x63kupResponse\x12\x0e\n\x06signer\x18\x01 \x01(\t\x12\x13\n\x0btotal_bytes\x18\x04 \x01(\x04\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\x32\xf6\x01\n\nKeyService\x12G\n\x06\x41\x64\x64Key\x12\x1d.paramserver.v1.AddKeyRequest\x1a\x1e.paramserver.v1.AddKeyResponse\x12M\n\x08ListKeys\x12\x1f.paramserver.v1.ListKeysRequest\x1a .paramserver.v1.ListKeysResponse\x12P\n\tRevokeKey\x12 .paramserver.v1.RevokeKeyRequest\x1a!.paramserver.v1.RevokeKeyResponse2Z\n\rBackupService\x12I\n\x06\x42\x61\x63kup\x12\x1d.paramserver.v1.BackupRequest\x1a\x1e.paramserver.v1.BackupResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aparamserver/v1/admin.proto\x12\x0eparamserver.v1\"f\n\x08KeyEntry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x64\x65\x64_s\x18\x04 \x01(\x01\x12\x11\n\trevoked_s\x18\x05 \x01(\x01\x12\x0e\n\x06signer\x18\x06 \x01(\t\"4\n\nKeyEntries\x12&\n\x04keys\x18\x01 \x03(\x0b\x32\x18.paramserver.v1.KeyEntry\"<\n\rAddKeyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x0f\n\x07replace\x18\x03 \x01(\x08\"\x1d\n\x0e\x41\x64\x64KeyResponse\x12\x0b\n\x03key\x18\x01 \x01(\t\"\x11\n\x0fListKeysRequest\"J\n\x10ListKeysResponse\x12&\n\x04keys\x18\x01 \x03(\x0b\x32\x18.paramserver.v1.KeyEntry\x12\x0e\n\x06signer\x18\x02 \x01(\t\" \n\x10RevokeKeyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x13\n\x11RevokeKeyResponse\"M\n\rBackupRequest\x12\x1b\n\x13is_from_coordinator\x18\x01 \x01(\x08\x12\x1f\n\x17\x61\x63\x63\x65pts_missing_servers\x18\x02 \x01(\x08\"b\n\x0e\x42\x61\x63kupResponse\x12\x0e\n\x06signer\x18\x01 \x01(\t\x12\x13\n\x0btotal_bytes\x18\x04 \x01(\x04\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\x12\x0c\n\x04gaps\x18\x05 \x03(\t2\xf6\x01\n\nKeyService\x12G\n\x06\x41\x64\x64Key\x12\x1d.paramserver.v1.AddKeyRequest\x1a\x1e.paramserver.v1.AddKeyResponse\x12M\n\x08ListKeys\x12\x1f.paramserver.v1.ListKeysRequest\x1a .paramserver.v1.ListKeysResponse\x12P\n\tRevokeKey\x12 .paramserver.v1.RevokeKeyRequest\x1a!.paramserver.v1.RevokeKeyResponse2Z\n\rBackupService\x12I\n\x06\x42\x61\x63kup\x12\x1d.paramserver.v1.BackupRequest\x1a\x1e.paramserver.v1.BackupResponse0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -48,11 +48,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REVOKEKEYRESPONSE']._serialized_start=426
   _globals['_REVOKEKEYRESPONSE']._serialized_end=445
   _globals['_BACKUPREQUEST']._serialized_start=447
-  _globals['_BACKUPREQUEST']._serialized_end=491
-  _globals['_BACKUPRESPONSE']._serialized_start=493
-  _globals['_BACKUPRESPONSE']._serialized_end=577
-  _globals['_KEYSERVICE']._serialized_start=580
-  _globals['_KEYSERVICE']._serialized_end=826
-  _globals['_BACKUPSERVICE']._serialized_start=828
-  _globals['_BACKUPSERVICE']._serialized_end=918
+  _globals['_BACKUPREQUEST']._serialized_end=524
+  _globals['_BACKUPRESPONSE']._serialized_start=526
+  _globals['_BACKUPRESPONSE']._serialized_end=624
+  _globals['_KEYSERVICE']._serialized_start=627
+  _globals['_KEYSERVICE']._serialized_end=873
+  _globals['_BACKUPSERVICE']._serialized_start=875
+  _globals['_BACKUPSERVICE']._serialized_end=965
 # @@protoc_insertion_point(module_scope)

@@ -66,19 +66,23 @@ class RevokeKeyResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class BackupRequest(_message.Message):
-    __slots__ = ("is_from_coordinator",)
+    __slots__ = ("is_from_coordinator", "accepts_missing_servers")
     IS_FROM_COORDINATOR_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_MISSING_SERVERS_FIELD_NUMBER: _ClassVar[int]
     is_from_coordinator: bool
-    def __init__(self, is_from_coordinator: bool = ...) -> None: ...
+    accepts_missing_servers: bool
+    def __init__(self, is_from_coordinator: bool = ..., accepts_missing_servers: bool = ...) -> None: ...
 
 class BackupResponse(_message.Message):
-    __slots__ = ("signer", "total_bytes", "path", "payload")
+    __slots__ = ("signer", "total_bytes", "path", "payload", "gaps")
     SIGNER_FIELD_NUMBER: _ClassVar[int]
     TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     PATH_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    GAPS_FIELD_NUMBER: _ClassVar[int]
     signer: str
     total_bytes: int
     path: str
     payload: bytes
-    def __init__(self, signer: _Optional[str] = ..., total_bytes: _Optional[int] = ..., path: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    gaps: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, signer: _Optional[str] = ..., total_bytes: _Optional[int] = ..., path: _Optional[str] = ..., payload: _Optional[bytes] = ..., gaps: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -217,8 +217,8 @@ class BackupServiceServicer(object):
 
     def Backup(self, request, context):
         """Streams the files of the state directory as they were at one moment, while training continues. A coordinator adds
-        those of its followers. The backup is complete only if the call ends with OK. INVALID_ARGUMENT: a server has no
-        state directory, or cannot read it. UNAVAILABLE: a follower is missing.
+        those of its followers. The backup is complete only if the call ends with OK, and no message has `gaps`.
+        INVALID_ARGUMENT: a server has no state directory, or cannot open it. UNAVAILABLE: a follower is missing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

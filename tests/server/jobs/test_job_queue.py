@@ -231,16 +231,16 @@ def test_a_job_that_has_just_ended_continues_at_the_end_of_the_queue(tmp_path: P
     asyncio.run(scenario())
 
 
-def test_the_list_forgets_the_oldest_finished_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_list_forgets_only_old_jobs_without_a_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_list, "MAX_FINISHED", 2)
 
     async def scenario() -> None:
         async with serving(tmp_path) as jobs:
-            for job_id in "abcd":
-                await ended(jobs, job_id, job())
-            assert [*states(jobs)] == [*"bcd"]
-            with pytest.raises(JobLost, match="does not know job a"):
-                await jobs.find("a")
+            for job_id in "abcwxyz":
+                await ended(jobs, job_id, job(durability="snapshot" if job_id in "abc" else "none"))
+            assert [*states(jobs)] == [*"abcxyz"]
+            with pytest.raises(JobLost, match="does not know job w"):
+                await jobs.find("w")
 
     asyncio.run(scenario())
 
@@ -278,7 +278,7 @@ def test_many_cancelled_jobs_push_neither_a_result_nor_the_next_job_out_of_the_l
                 await jobs.queue.stop("", job_id=job_id)
             await jobs.queue.stop("")
             await until(lambda: states(jobs).get("c") == "done")
-            assert [*states(jobs)] == [*"abc"]
+            assert [*states(jobs)] == [*"abyzc"]
 
     asyncio.run(scenario())
 

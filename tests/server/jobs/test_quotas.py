@@ -14,7 +14,7 @@ from tests.support.server.serving import ended, job, serving
 
 @asynccontextmanager
 async def limited(folder: Path) -> AsyncIterator[JobManager]:
-    jobs = JobManager(directory := StateDirectory(folder, kept_jobs=1), quota_gb=0.001)
+    jobs = JobManager(directory := StateDirectory(folder), quota_gb=0.001, kept_jobs=1)
     try:
         yield jobs
     finally:

@@ -314,15 +314,13 @@ def test_deleting_a_job_deletes_its_skipped_snapshots(tmp_path: Path) -> None:
 
 
 def test_an_unreadable_result_of_an_earlier_job_is_named_and_stays(tmp_path: Path) -> None:
-    directory = StateDirectory(tmp_path, kept_jobs=2)
+    directory = StateDirectory(tmp_path)
     for job_id in "ab":
         directory.snapshots.begin(snapshot(7, job_id))
     directory.snapshots.archive()
-    directory.results.retention_by_job = {"a": True}
-    directory.results.kept_jobs = 0
     first, second = snapshot_files(tmp_path / "finished")
     with unreadable(second):
-        directory.results.remove_old()
+        directory.results.remove_old({"a": True})
     with unreadable(first):
         with pytest.raises(UnreadableFile, match=first.name):
             directory.results.read("a")

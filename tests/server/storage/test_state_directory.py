@@ -22,8 +22,8 @@ from paramserver.server.storage.marker import marker_text, read_marker
 from paramserver.server.storage.state_directory import TERMS_PER_START, StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError, Unreachable
-from paramserver.wire.limits import KEPT_JOBS
 from paramserver.wire.tensors.layout import theta_sha256
+from paramserver.wire.versions import sealed
 from tests.support.storage.state_directory import JOB, listing, opened, refused_untouched, snapshot
 
 
@@ -234,7 +234,9 @@ def test_an_upgrade_on_a_full_disk_keeps_the_marker_readable(tmp_path: Path, mon
         raise StateError("the disk is full")
 
     marker = tmp_path / "server.json"
-    marker.write_text(marker_text(3, "0.0.1.dev123456"), encoding="utf-8")
+    marker.write_text(
+        json.dumps(sealed({"format": 12, "written_by": "0.0.1.dev123456" * 3, "starts": 3})), encoding="utf-8"
+    )
     monkeypatch.setattr(StateDirectory, "write_file", fail)
     with opened(tmp_path):
         assert read_marker(marker) == 4
@@ -450,14 +452,14 @@ def test_snapshots_after_a_version_can_be_removed(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_the_last_parameters_of_earlier_jobs_are_kept(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
-        for job in range(KEPT_JOBS + 2):
+        for job in range(102):
             for version in (3, 7):
                 written = snapshot(version, f"job-{job}", scale=job)
                 (directory.snapshots.begin if version == 3 else directory.snapshots.save)(written)
         directory.snapshots.clear()
     kept = sorted((tmp_path / "finished").iterdir())
-    assert len(kept) == KEPT_JOBS
-    for job, file in enumerate(kept, start=2):
+    assert len(kept) == 102
+    for job, file in enumerate(kept):
         with safe_open(file, "np") as found:
             assert found.get_tensor("theta/w").ravel().tolist() == [7 + job * i for i in range(6)]
     assert reopened(tmp_path) is None

@@ -131,7 +131,9 @@ class Cluster:
         return process
 
     def server(self, listen: str = "127.0.0.1:0", *arguments: str) -> Control:
-        """Start a server and return a client of it once it listens."""
+        """Start a server and return a client of it once it listens. It saves nothing unless it is given `--state`."""
+        if "--state" not in arguments:
+            arguments = (*arguments, "--no-state")
         if listen == "127.0.0.1:0":
             listen = f"127.0.0.1:{self.port()}"
         address_file = self.folder / f"address-{len(self.processes)}"

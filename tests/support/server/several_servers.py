@@ -238,7 +238,7 @@ class Servers:
             # Its pending writes are lost.
             directory.snapshots.save = directory.snapshots.write_pending = killed  # type: ignore[method-assign]
             directory.snapshots.discard_pending = lambda: None  # type: ignore[method-assign]
-            with directory._writing:
+            with directory.writing:
                 directory.close()
         self.start(number)
 

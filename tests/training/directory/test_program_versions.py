@@ -11,7 +11,7 @@ import pytest
 
 import paramserver as ps
 from paramserver.models.files.saved_files import write_theta
-from paramserver.training.directory.program_versions import KEPT_VERSIONS, ProgramVersion, delete_old_versions
+from paramserver.training.directory.program_versions import ProgramVersion, delete_untrained_versions
 
 
 def with_result(run: Path, updates: int, status: str = "done", warnings: object = ()) -> ProgramVersion:
@@ -63,11 +63,12 @@ def test_a_damaged_warning_has_no_topic(tmp_path: Path, warnings: object) -> Non
     assert isinstance(warning.text, str)
 
 
-@pytest.mark.parametrize(("topic", "kept"), [("no_gain", 2), ("diverged", 1)])
-def test_a_loss_that_has_not_fallen_does_not_change_which_result_is_kept(tmp_path: Path, topic: str, kept: int) -> None:
-    versions = [with_result(tmp_path, 1), with_result(tmp_path, 2, warnings=[{"topic": topic, "text": ""}])]
-    versions += [with_result(tmp_path, 3 + number, "failed") for number in range(KEPT_VERSIONS)]
-    for second, version in enumerate(versions, 1):
-        version.note_running(second)
-    delete_old_versions(versions[-1], "")
-    assert [int(version.id) for version in versions[:2] if version.folder.exists()] == [kept]
+def test_only_versions_that_never_trained_are_deleted(tmp_path: Path) -> None:
+    statuses = ["done", "failed", "interrupted", "stopped"] * 5
+    trained = [with_result(tmp_path, number, status) for number, status in enumerate(statuses, 1)]
+    untrained, current = ProgramVersion(tmp_path, "a" * 12), ProgramVersion(tmp_path, "b" * 12)
+    for version in (untrained, current):
+        version.state.mkdir(parents=True)
+    delete_untrained_versions(current)
+    assert all(version.theta_file.exists() and version.state.exists() for version in trained)
+    assert (untrained.folder.exists(), current.folder.exists()) == (False, True)

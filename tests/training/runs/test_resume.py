@@ -172,7 +172,7 @@ def test_a_state_directory_with_another_job_is_refused_before_any_worker_starts(
     other = Job.from_dict({"task": {"use": "os:system"}, "data": {"source": "builtin:linear"}})
     (run / "result.json").unlink()
     state = StateDirectory(run / "state")
-    state.begin(Snapshot("other", other))
+    state.snapshots.begin(Snapshot("other", other))
     state.close()
     with pytest.raises(RequestError, match="has the state of another job"):
         train(job, steps=2, workers=1, run=run, base=tmp_path)

@@ -14,9 +14,11 @@ from numpy.typing import NDArray
 
 from paramserver.system.new_files import atomically, remove_unfinished
 from paramserver.wire.errors import RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.migrations import earlier_command, upgrade_job_text
 from paramserver.wire.progress import reading
 from paramserver.wire.tensors.overwrites import unchanged
-from paramserver.wire.tensors.tensor_file import file_pieces, make_header
+from paramserver.wire.tensors.tensor_file import file_pieces, make_header, why_unstorable
 
 JOB_FILE = "job.json"
 DATA_FILE = "data.json"
@@ -35,7 +37,16 @@ def stored_command(run: Path) -> dict[str, Any] | None:
     """Return the fields of the command in the run directory of a launched program; None for any other folder."""
     with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
         return dict(json.loads((run / JOB_FILE).read_text(encoding="utf-8"))[COMMAND_KEY])
-    return None
+    return earlier_command(run)
+
+
+def stored_job(folder: Path) -> Job:
+    """Return the job of a saved model or a run.
+
+    Raises:
+        OSError, ValueError, JobError: if the file cannot be read, or is damaged.
+    """
+    return Job.from_json(upgrade_job_text((folder / JOB_FILE).read_text(encoding="utf-8")))
 
 
 def check_format(path: Path) -> None:
@@ -55,6 +66,8 @@ def write_theta(path: Path, theta: Mapping[str, NDArray[Any]]) -> None:
         RequestError: if the extension is unknown, the file cannot be written, or θ is from an overwritten file.
     """
     check_format(path)
+    if reason := why_unstorable(theta):
+        raise RequestError(f"{path}: cannot be written: {reason}")
     remove_unfinished(path)
     try:
         with atomically(path) as file, unchanged(theta.values()):

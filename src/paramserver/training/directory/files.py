@@ -35,7 +35,7 @@ DATA_FOLDER = "data"
 #: The state directory of the run's own server, or the copy of a running server's snapshot.
 STATE_FOLDER = "state"
 
-#: Has the last versions of a launched program; see `program_versions`.
+#: Has the versions of a launched program; see `program_versions`.
 PROGRAMS_FOLDER = "programs"
 
 HISTORY_FILE = "history.jsonl"

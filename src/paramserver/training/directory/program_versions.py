@@ -13,7 +13,6 @@ runs/fit/
 from __future__ import annotations
 
 import json
-import logging
 import os
 import re
 import shutil
@@ -22,6 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from paramserver.launch.ranks.command import Command
 from paramserver.models.files.saved_files import THETA_FILE, write_theta
 from paramserver.server.storage.wal_reader import reach, segments
 from paramserver.snapshots.files import folders_of, snapshot_files, stored_jobs, stored_partitions, tag_of
@@ -40,13 +40,9 @@ from paramserver.training.directory.files import (
 )
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.result_warnings import ResultWarning, warnings_from_json
+from paramserver.wire.migrations import earlier_version_id
 from paramserver.wire.tensors.embeddings import without_tables
 from paramserver.wire.tensors.layout import Array
-
-log = logging.getLogger(__name__)
-
-#: A run directory keeps this many trained versions of a program, so that an edit can be undone.
-KEPT_VERSIONS = 5
 
 _LATEST_FILE = f"{PROGRAMS_FOLDER}/latest"
 _LAST_RUN_FILE = "last-run"
@@ -54,7 +50,7 @@ _VERSION_ID = re.compile(r"[0-9a-f]{12}")
 
 
 class ProgramVersion(NamedTuple):
-    """One version of the program in a run directory; for `id` see `Program.id`."""
+    """One version of the program in a run directory; for `id` see `Command.id`."""
 
     run: Path
     id: str
@@ -100,11 +96,6 @@ class ProgramVersion(NamedTuple):
         with suppress(OSError):
             return (self.folder / _LAST_RUN_FILE).stat().st_mtime
         return 0.0
-
-    @property
-    def has_trained(self) -> bool:
-        """Whether its result or its state has an update."""
-        return bool(result_entry(self.result, "version")) or self.can_continue
 
     @property
     def can_continue(self) -> bool:
@@ -165,6 +156,12 @@ class ProgramVersion(NamedTuple):
             write_text(self.run / _LATEST_FILE, self.id)
 
 
+def version_of(run: Path, command: Command) -> ProgramVersion:
+    """Return the version that a command runs."""
+    earlier = ProgramVersion(run, earlier_version_id(command.identity))
+    return earlier if earlier.folder.exists() else ProgramVersion(run, command.id)
+
+
 def versions_in(run: Path) -> list[ProgramVersion]:
     """Return the versions in a run directory, most recently run first."""
     names = (folder.name for folder in (run / PROGRAMS_FOLDER).glob("*"))
@@ -177,25 +174,8 @@ def latest_version(run: Path) -> ProgramVersion:
     return ProgramVersion(run, read_text(run / _LATEST_FILE))
 
 
-def delete_old_versions(current: ProgramVersion, code: str) -> None:
-    """Delete the versions that have never trained, and all but the last `KEPT_VERSIONS` of the others.
-
-    The current version always stays, and so do those with the latest result and with the latest complete one that has
-    no warning but "no_gain". So does any whose id appears in the current `code`, which may start from its result.
-    """
-    versions = versions_in(current.run)
-    trained = [version for version in versions if version.has_trained]
-    done = [version for version in trained if version.status == "done"]
-    # A loss that has not fallen is expected of a version that starts from a trained θ.
-    sound = [version for version in done if all(warning.topic == "no_gain" for warning in version.warnings)]
-    kept = {current, latest_version(current.run), *(sound or done)[:1], *trained[:KEPT_VERSIONS]}
-    for version in versions:
-        if version in kept or version.id in code:
-            continue
-        if version in trained:
-            log.warning(
-                "deleting the old run in %s, because only the last %d versions of a program are kept",
-                version.folder,
-                KEPT_VERSIONS,
-            )
-        shutil.rmtree(version.folder, ignore_errors=True)
+def delete_untrained_versions(current: ProgramVersion) -> None:
+    """Delete the other versions that have neither a result nor an update."""
+    for version in versions_in(current.run):
+        if version != current and not version.status and not version.can_continue:
+            shutil.rmtree(version.folder, ignore_errors=True)

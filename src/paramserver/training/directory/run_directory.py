@@ -55,6 +55,7 @@ from paramserver.training.results.timeline import chrome_trace
 from paramserver.wire.errors import RequestError, RunInUse
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
+from paramserver.wire.migrations import upgrade_launch
 from paramserver.wire.tensors.embeddings import without_tables
 from paramserver.wire.versions import FORMAT_FILE, check_folder, write_format
 
@@ -200,10 +201,9 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         self.job_id = new_job_id()
 
     def claim(self, base: Path, workers: int | None) -> None:
-        """Mark a new directory as a run, before anything else is written to it."""
+        """Mark a directory as a run of today's format, before anything else is written to it."""
         with wrap_disk_errors(self.path):
-            if not (self.path / FORMAT_FILE).exists():
-                write_format(self.path, "run")
+            write_format(self.path, "run")
             if self.is_new:
                 write_origin(self.path, RunOrigin(self.job_id, base.as_posix(), workers, self.identity))
 
@@ -231,8 +231,8 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
                 raise RequestError(f"{self.path} has the run of a job file: choose another directory with --run")
             self.start_over()
         with wrap_disk_errors(self.path):
-            if not (self.path / FORMAT_FILE).exists():
-                write_format(self.path, "run")
+            write_format(self.path, "run")
+            upgrade_launch(self.path)
             (self.path / RESULT_FILE).unlink(missing_ok=True)
             write_text(self.path / JOB_FILE, json.dumps({COMMAND_KEY: command.fields()}, indent=2) + "\n")
 
@@ -370,6 +370,8 @@ def _refuse_links(run: Path) -> None:
 
 def _origin(path: Path) -> RunOrigin | None:
     """Return how the run in a directory was started; None if it holds no run (it may hold a saved model)."""
+    if stored_command(path) is not None:
+        return None
     try:
         origin = read_origin(path)
     except FileNotFoundError:

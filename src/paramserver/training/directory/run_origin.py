@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from paramserver.models.data_profile import DataProfile
 from paramserver.system.new_files import write_text
 from paramserver.wire.job.schema import LENGTH_KEYS
+from paramserver.wire.migrations import upgrade_identity
 
 ORIGIN_FILE = "origin.json"
 
@@ -29,6 +30,9 @@ class RunIdentity(NamedTuple):
     profile: DataProfile = DataProfile()
     #: The version of Python that computed `objects`, such as "3.11"; empty if it is unknown.
     python: str = ""
+    #: The keys that the first call has set itself; None if that is unknown. The run keeps its values of the others,
+    #: even if a later version of paramserver has other defaults.
+    given: Sequence[str] | None = None
 
 
 class RunOrigin(NamedTuple):
@@ -57,9 +61,11 @@ def read_origin(run: Path) -> RunOrigin:
     """
     try:
         fields = json.loads((run / ORIGIN_FILE).read_text(encoding="utf-8"))
-        job, objects, length, name, (rows, nbytes, is_sparse, row_values), python = RunIdentity(**fields["identity"])
+        job, objects, length, name, stored_profile, python, given = RunIdentity(**upgrade_identity(fields["identity"]))
+        rows, nbytes, is_sparse, row_values = stored_profile
+        given = None if given is None else [*map(str, given)]
         profile = DataProfile(int(rows), int(nbytes), bool(is_sparse), int(row_values))
-        identity = RunIdentity(dict(job), dict(objects), dict(length), str(name), profile, str(python))
+        identity = RunIdentity(dict(job), dict(objects), dict(length), str(name), profile, str(python), given)
         # Accept only the length keys: they are merged into the job, and other keys could name code.
         if not all(key in LENGTH_KEYS and isinstance(n, int | float) for key, n in identity.first_length.items()):
             raise ValueError("first_length is not a number of epochs or steps")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from paramserver.models.files.saved_files import JOB_FILE, THETA_FILE
+from paramserver.models.files.saved_files import JOB_FILE, THETA_FILE, stored_job
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.snapshots.snapshot import Snapshot, theta_of
 from paramserver.system.file_writer import cache_folder
@@ -55,7 +55,7 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
             return read_saved(folder), None
         raise RequestError(f"the run in {folder} is not finished, and has no snapshot with parameters yet")
     first = snapshots[0]
-    job = Job.from_json((folder / JOB_FILE).read_text(encoding="utf-8"))
+    job = stored_job(folder)
     assert first.engine is not None
     steps = first.engine.finished_steps
     total = first.engine.total_steps

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from paramserver.client.connection.updates import Point, Validation
 from paramserver.client.privacy import Privacy, describe_guarantee, privacy_of
 from paramserver.client.progress.words import format_count, format_seconds, name_of_loss, scores_text
-from paramserver.models.files.saved_files import DATA_FILE, JOB_FILE, SCALING_FILE
+from paramserver.models.files.saved_files import DATA_FILE, JOB_FILE, SCALING_FILE, stored_job
 from paramserver.models.model import Model
 from paramserver.tabular.linear_units import needs_unit_conversion
 from paramserver.tabular.saved_model import check_not_program, read_saved
@@ -267,7 +267,7 @@ def read_without_model(run: Path) -> Result:
             "training ends, or name the run directory"
         )
     try:
-        return _read_summary(run, Job.from_json((run / JOB_FILE).read_text(encoding="utf-8")))
+        return _read_summary(run, stored_job(run))
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError, JobError) as error:
         raise RequestError(f"the files of the run in {run} cannot be read: {error}") from None
 

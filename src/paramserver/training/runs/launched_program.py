@@ -26,9 +26,14 @@ from paramserver.server.storage.run_state import repair_state
 from paramserver.snapshots.files import stored_jobs
 from paramserver.system.new_files import make_private
 from paramserver.training.client import RunClient
-from paramserver.training.directory.files import read_text, wrap_disk_errors
+from paramserver.training.directory.files import wrap_disk_errors
 from paramserver.training.directory.modified_files import modified_since
-from paramserver.training.directory.program_versions import ProgramVersion, delete_old_versions, versions_in
+from paramserver.training.directory.program_versions import (
+    ProgramVersion,
+    delete_untrained_versions,
+    version_of,
+    versions_in,
+)
 from paramserver.training.directory.run_directory import RunDirectory, read_command
 from paramserver.training.progress.program import ProgressLog
 from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run, plan_servers
@@ -76,7 +81,7 @@ def launch_program(launch: Launch, command: Command, on_start: Callable[[], None
         directory = directory_stack.enter_context(RunDirectory(launch.run))
         earlier = read_command(launch.run)
         result = stack.enter_context(_record_attempt(directory, command))
-        version = ProgramVersion(launch.run, command.id)
+        version = version_of(launch.run, command)
         with wrap_disk_errors(launch.run):
             make_private(version.folder)
             repair_state(version.state)
@@ -90,9 +95,7 @@ def launch_program(launch: Launch, command: Command, on_start: Callable[[], None
         copy = stack.enter_context(closing(ProgramCopy(leader, client, launch.run)))
         copy.restore()
         _continue_earlier_job(client, diverged_ok)
-        # Delete only at the end: a rank that is restarted may load an old result again.
-        code = "".join(read_text(command.folder / name) for name in command.versions)
-        stack.callback(delete_old_versions, version, code)
+        delete_untrained_versions(version)
         _run_and_export(launch, leader, client, copy, version, result)
 
 

@@ -1,19 +1,19 @@
 """Decides whether a call of `train` continues the run in its directory.
 
 A call continues the run if `why_cannot_continue` finds nothing, and its model and data in memory have the same digests.
-Nothing is taken from the directory's job. So a run can continue without its original key, and somebody else's directory
-cannot make this process run code.
+Only numbers and fixed choices that were left to the defaults are taken from the directory's job. So a run can continue
+without its original key, and somebody else's directory cannot make this process run code.
 """
 
 from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, get_origin
 
 from paramserver.models.files.saved_files import stored_command
 from paramserver.models.loading.file_versions import with_versions
@@ -27,12 +27,14 @@ from paramserver.training.settings.arguments import Arguments, is_code
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.identity import FILE_PREFIX, differences, why_cannot_continue
 from paramserver.wire.job.length import has_more_time
-from paramserver.wire.job.schema import KEYS, Job
-from paramserver.wire.job.setting import LENGTH
+from paramserver.wire.job.schema import KEYS, SECTIONS, Job, Key
+from paramserver.wire.job.setting import LENGTH, OPERATION
+from paramserver.wire.migrations import earlier_attributes
 
 log = logging.getLogger(__name__)
 
 _PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+_SECTIONS_WITH_DEFAULTS = "data", "train", "optimizer", "stop"
 _DISPLAY_NAMES = {"task.use": "the model", "data.source": "the data"}
 
 
@@ -57,7 +59,7 @@ def open_run(
             before = directory.origin.identity
             if not directory.has_work:
                 # The first call may have failed because the data was missing.
-                before = before._replace(profile=arguments.profile)
+                before = before._replace(profile=arguments.profile, given=None)
             directory.identity = _identity(arguments, name or before.name, before)
             # A run without a name can get one when it moves to a server.
             before = before._replace(name=before.name or name)
@@ -145,11 +147,37 @@ def _identity(arguments: Arguments, name: str, before: RunIdentity | None = None
     """Return the identity of a call. With `before`, the call gets the defaults that this run began with."""
     first_length = arguments.length if before is None else before.first_length
     profile = arguments.profile if before is None else before.profile
-    arguments.use_defaults_for(first_length, profile)
+    given = arguments.given if before is None else before.given
+    arguments.use_defaults_for(first_length, profile, () if before is None else _chosen_values(before))
     objects = {key: [digest] for key, digest in arguments.digests().items()}
+    if before is not None:
+        objects |= _earlier_digests(arguments, objects, before)
     job = with_versions(arguments.in_this_process(), arguments.access)
     job = job.model_copy(update={"versions": job.versions | start_versions(job, arguments.access)})
-    return RunIdentity(job.non_defaults(), objects, first_length, name, profile, _PYTHON)
+    return RunIdentity(job.non_defaults(), objects, first_length, name, profile, _PYTHON, given)
+
+
+def _earlier_digests(arguments: Arguments, objects: Mapping[str, list[str]], run: RunIdentity) -> dict[str, list[str]]:
+    """Return the digests of the model and the methods that match a run only as an earlier release computed them."""
+    differing = {key for key, (digest,) in objects.items() if is_code(key) and digest not in run.objects.get(key, ())}
+    if not differing:
+        return {}
+    candidates = (each for without in earlier_attributes() for each in arguments.code_digests(without).items())
+    return {key: [digest] for key, digest in candidates if key in differing and digest in run.objects.get(key, ())}
+
+
+def _chosen_values(run: RunIdentity) -> tuple[tuple[Key, Any], ...]:
+    """Return the values that a run's defaults have chosen, but no free text, which could name code or a file."""
+    if run.given is None:
+        return ()
+    job = Job.from_dict(dict(run.job), "the job of the run")
+    keys = [key for key in KEYS if key.section in _SECTIONS_WITH_DEFAULTS and key.declared.changes is not OPERATION]
+    values = ((key, job.value_of(key)) for key in keys if str(key) not in run.given)
+    return tuple((key, value) for key, value in values if isinstance(value, int | float | None) or _is_choice(key))
+
+
+def _is_choice(key: Key) -> bool:
+    return get_origin(SECTIONS[key.section].model_fields[key.name].annotation) is Literal
 
 
 def _differences(before: RunIdentity, now: RunIdentity) -> list[str]:

@@ -78,8 +78,8 @@ class ServerAttempt(TrainingAttempt):
         self._submit(client)
         if not client.keeps_results() or self._job.server.durability == "none":
             log.warning(
-                "the result will be lost when the next job starts: to keep it, the server needs a state directory "
-                "(--state), and the job a server.durability other than 'none'"
+                "the result will be lost when the next job starts: to keep it, the server must run without "
+                "--no-state, and the job needs a server.durability other than 'none'"
             )
         return client.status(self.job_id)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import shutil
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from numbers import Real
@@ -43,8 +43,8 @@ from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.keywords import KEYWORDS, Sections, add_keywords, to_job_value
 from paramserver.wire.job.methods import METHODS
 from paramserver.wire.job.optimizer_section import OptimizerSection, without_other_schedules
-from paramserver.wire.job.schema import LENGTH_KEYS, SECTIONS, Job, named_arrays
-from paramserver.wire.job.setting import MODEL
+from paramserver.wire.job.schema import KEYS, LENGTH_KEYS, SECTIONS, Job, Key, named_arrays
+from paramserver.wire.job.setting import LENGTH, MODEL
 from paramserver.wire.tensors.layout import theta_sha256
 
 #: The server repeats the job in every status message, so the arrays of `start` in it must be small.
@@ -149,22 +149,45 @@ class Arguments:
         self.method_note = self._fill_in(self._sections, profile=self.profile)
         #: `epochs` or `steps` as given; empty if the call has neither.
         self.length = _length_in(self._user_sections)
-        #: The length and the profile that the defaults were chosen for.
-        self._defaults_for = (self.length, self.profile)
+        #: The keys that this call sets itself.
+        self.given = [str(key) for key in KEYS if key.name in (self._user_sections.get(key.section) or ())]
+        #: The length and the profile that the defaults were chosen for, and the values that have replaced some.
+        self._defaults_for: tuple[object, ...] = (self.length, self.profile, ())
 
     @classmethod
     def of_job(cls, job: Job, base: Path | None = None, **settings: Any) -> Self:
         """Return the arguments of a call that gives only a job, and perhaps some settings."""
         return cls(job, dict.fromkeys(("source", "test", "validation")), None, settings, base)
 
-    def use_defaults_for(self, length: Mapping[str, float], profile: DataProfile) -> None:
-        """Choose defaults, such as the optimizer, for another length and profile. The call keeps its own length."""
-        if (length, profile) == self._defaults_for:
+    def use_defaults_for(
+        self, length: Mapping[str, float], profile: DataProfile, earlier: Sequence[tuple[Key, Any]] = ()
+    ) -> None:
+        """Choose defaults, such as the optimizer, for another length and profile. The call keeps its own length.
+
+        The values in `earlier` replace the defaults of the keys that this call leaves out, if they fit its job.
+        """
+        if (length, profile, earlier) == self._defaults_for:
             return
         wanted = _length_in(self._filled_in(self.length, profile)[0])
         self._sections, self.method_note = self._filled_in(length, profile)
         _set_length(self._sections, wanted)
-        self._defaults_for = (dict(length), profile)
+        self._defaults_for = (dict(length), profile, earlier)
+        if earlier:
+            self._keep_values(earlier)
+
+    def _keep_values(self, earlier: Sequence[tuple[Key, Any]]) -> None:
+        sets_length = any(key.declared.changes is LENGTH and str(key) in self.given for key in KEYS)
+        before = _copy(self._sections)
+        job = self.in_this_process()
+        for key, value in earlier:
+            is_left_out = not sets_length if key.declared.changes is LENGTH else str(key) not in self.given
+            if is_left_out and job.value_of(key) != value:
+                self._section(key.section)[key.name] = value
+        try:
+            self.in_this_process()
+        except JobError:
+            # The call has changed another setting, which is the difference to report.
+            self._sections = before
 
     def _filled_in(self, length: Mapping[str, float], profile: DataProfile) -> tuple[Sections, str]:
         sections = _copy(self._user_sections)
@@ -194,10 +217,10 @@ class Arguments:
                 )
         return by_key
 
-    def code_digests(self) -> dict[str, str]:
-        """Return the `digests` of the model and the methods."""
+    def code_digests(self, without: Collection[tuple[str, str]] = ()) -> dict[str, str]:
+        """Return the `digests` of the model and the methods; for `without`, see `object_digest`."""
         by_key = {".".join(job_key): value for job_key, value in self._objects.items()}
-        return {key: object_digest(value) for key, value in by_key.items() if is_code(key)}
+        return {key: object_digest(value, without) for key, value in by_key.items() if is_code(key)}
 
     def _tables(self) -> Iterator[tuple[str, Source]]:
         """Yield the tables among the objects, with the chosen columns only, by their key in the section `data`."""

@@ -15,7 +15,7 @@ import hashlib
 import os
 import random
 import sys
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Collection, Generator, Iterator, Mapping
 from contextlib import suppress
 from importlib import import_module
 from importlib.machinery import ModuleSpec
@@ -45,13 +45,13 @@ _IGNORED_TYPES = (random.Random, np.random.Generator, np.random.RandomState, typ
 _BATCH_NORM_BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
 
 
-def object_digest(value: Any) -> str:
-    """Return the digest of a model, a method or any other object.
+def object_digest(value: Any, without: Collection[tuple[str, str]] = ()) -> str:
+    """Return the digest of a model, a method or any other object, `without` some attributes of some classes.
 
     Raises:
         RequestError: if it is nested more deeply than `MAX_DEPTH`.
     """
-    return _Digests().of(value).hex()
+    return _Digests(without).of(value).hex()
 
 
 def table_digest(table: Source) -> str:
@@ -78,7 +78,8 @@ def examples_digest(examples: Examples) -> str:
 class _Digests:
     """Computes digests, once for each object. Circular references are allowed."""
 
-    def __init__(self) -> None:
+    def __init__(self, without: Collection[tuple[str, str]]) -> None:
+        self._without = without
         #: Objects and their digests, by `id`. The object is kept, so that its id is not used again.
         self._known: dict[int, tuple[Any, bytes]] = {}
 
@@ -125,11 +126,17 @@ class _Digests:
             parts = (part for key in keys for part in ([digests[id(key)]] if is_set else [key, value[key]]))
         else:
             parts = _parts(value)
+            if left_out := {name for kind, name in self._without if kind == type(value).__name__}:
+                parts = (_without(part, left_out) if type(part) is dict else part for part in parts)
         digest = hashlib.sha256()
         for part in parts:
             digest.update(part if isinstance(part, memoryview) else (yield part))
         self._known[id(value)] = value, digest.digest()[:16]
         return self._known[id(value)][1]
+
+
+def _without(attributes: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
+    return {name: value for name, value in attributes.items() if name not in names}
 
 
 def _parts(value: Any) -> Iterator[Any]:

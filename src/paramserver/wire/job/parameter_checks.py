@@ -8,6 +8,7 @@ from paramserver.wire.errors import JobError
 from paramserver.wire.job.optimizer_section import OptimizerSection, TensorGroup
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import check_job, tensor_names
+from paramserver.wire.tensors.tensor_file import why_unstorable
 
 #: An error lists at most this many names.
 _MAX_LISTED = 8
@@ -17,8 +18,11 @@ def check_settings(job: Job, tensors: Collection[str], tables: Collection[str]) 
     """Check that a job's settings suit its dense tensors and its tables, which are given by name.
 
     Raises:
-        JobError: if tables do not support a setting, a pattern matches nothing, or a group does not suit its tensors.
+        JobError: if no file could hold a name, tables do not support a setting, a pattern matches nothing, or a group
+            does not suit its tensors.
     """
+    if reason := why_unstorable({*tensors, *(name for table in tables for name in tensor_names(table))}):
+        raise JobError(f"the result could not be exported, because {reason}: rename that tensor")
     if tables:
         check_job(job, tables)
     if job.optimizer.groups:

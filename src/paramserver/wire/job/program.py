@@ -11,7 +11,7 @@ from paramserver.wire.job.length import counts_updates
 from paramserver.wire.job.optimizer_section import fill_in_optimizer
 from paramserver.wire.job.parameter_checks import check_settings
 from paramserver.wire.job.program_section import FIXED_SETTINGS
-from paramserver.wire.job.schema import SECTIONS, Job
+from paramserver.wire.job.schema import MAX_STEPS, SECTIONS, Job
 from paramserver.wire.job.setting import PROGRAM
 from paramserver.wire.tensors.embeddings import Table, check_tables
 from paramserver.wire.tensors.layout import Layout
@@ -49,6 +49,9 @@ def program_job(
     for (section, key), advice in _DERIVED_KEYS.items():
         if key in sections[section]:
             raise JobError(f"{key} is not a setting of a program: {advice}")
+    if sections["train"].get("steps") == MAX_STEPS:
+        # No job gets that far, and a stored job with this length is read as endless.
+        del sections["train"]["steps"]
     sections["data"]["shards"] = workers
     sections["server"]["servers"] = servers
     sections["server"].setdefault("absent_s", 0.0)

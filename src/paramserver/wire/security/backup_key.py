@@ -1,4 +1,4 @@
-"""The server's key in a backup. The client adds its own copy, so the key is never sent."""
+"""The files that only a backup has, above all the server's key. The client adds its own copy, so it is never sent."""
 
 from __future__ import annotations
 
@@ -17,10 +17,21 @@ log = logging.getLogger(__name__)
 KEY_FILE = "server.key"
 OLD_KEYS_FILE = "server.key.old"
 
+#: The list of named keys in a state directory.
+KEYS_FILE = "keys.json"
+
+#: That list in a backup. No server reads it, because some of its keys may have been revoked since.
+NAMED_KEYS_FILE = "named-keys.json"
+
+#: Says what a backup lacks, with one line for each gap. A complete backup has no such file.
+GAPS_FILE = "incomplete.txt"
+
+_ONLY_IN_BACKUPS = KEY_FILE, OLD_KEYS_FILE, NAMED_KEYS_FILE, GAPS_FILE
+
 
 def is_transferable(name: str) -> bool:
-    """Return whether a server may send a file or folder: its name must be plain, not hidden, and not a key file's."""
-    return bool(re.fullmatch(r"[\w-]+(\.[\w-]+)*", name, re.ASCII)) and name.lower() not in (KEY_FILE, OLD_KEYS_FILE)
+    """Return whether a server may send a file or folder: its name must be plain, and not one that only backups have."""
+    return bool(re.fullmatch(r"[\w-]+(\.[\w-]+)*", name, re.ASCII)) and name.lower() not in _ONLY_IN_BACKUPS
 
 
 def add_key(state: Path) -> None:
