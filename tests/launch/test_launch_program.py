@@ -285,7 +285,7 @@ def test_the_advice_for_a_new_run_starts_it_from_the_old_result(tmp_path: Path, 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)  # thirteen launches, each of which starts three processes
-def test_only_trained_versions_count_and_failures_never_push_out_the_result(tmp_path: Path) -> None:
+def test_every_trained_version_stays_and_failures_never_replace_the_result(tmp_path: Path) -> None:
     def versions() -> set[Path]:
         return {folder for folder in (tmp_path / "runs/count/programs").iterdir() if folder.is_dir()}
 
@@ -297,21 +297,11 @@ def test_only_trained_versions_count_and_failures_never_push_out_the_result(tmp_
     assert older in versions()
     assert len(versions()) == 3
 
-    messages = [launch(tmp_path, COUNTING + f"        assert step < 2, {n}").stderr for n in range(5)]
-    announced = [f"deleting the old run in {older.relative_to(tmp_path)}" in each for each in messages]
-    assert announced == [False, False, False, True, False]
-    assert (len(versions()), total(tmp_path)) == (6, 5)
+    for number in range(5):
+        launch(tmp_path, COUNTING + f"        assert step < 2, {number}")
+    assert older in versions()
+    assert (len(versions()), total(tmp_path)) == (7, 5)
     assert "this run has already ended" in launch(tmp_path, COUNTING).stderr
-
-
-@pytest.mark.long
-def test_a_result_that_the_program_loads_is_not_deleted(tmp_path: Path) -> None:
-    launch(tmp_path, COUNTING)
-    [file] = tmp_path.glob("runs/count/programs/*/result/theta.npz")
-    code = "import numpy as np" + COUNTING.replace('{"w": 0.0}', f"dict(np.load({str(file)!r}))")
-    for number in range(6):
-        assert launch(tmp_path, f"{code}# {number}").returncode == 0
-    assert file.exists()
 
 
 @pytest.mark.long

@@ -221,7 +221,7 @@ def test_without_a_state_directory_the_server_says_that_nothing_is_saved(cluster
     control.submit(slow_job(cluster))
     assert "--no-state" in control.status().durability
     assert "nothing of this job survives the server process" in cluster.logs()
-    with Client(control.address) as client, pytest.raises(RequestError, match="--state"):
+    with Client(control.address) as client, pytest.raises(RequestError, match="--no-state"):
         client.checkpoint()
 
 

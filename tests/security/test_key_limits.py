@@ -17,6 +17,7 @@ from paramserver.training.client import RunClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire import limits
+from paramserver.wire.errors import JobFailed
 from paramserver.wire.security import certificates, keys
 from paramserver.wire.transport.features import PROTOCOL
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
@@ -178,7 +179,8 @@ def test_a_key_over_its_quota_loses_no_result_and_is_told_what_to_delete(cluster
     cluster.worker(admin, "w")
     with RunClient(admin.address) as client:
         until(lambda: client.status("bob").state == "done", "the other key's job")
-        assert "its quota is 0.001 GB" in client.status("late").reason
+        with pytest.raises(JobFailed, match=r"its quota is 0\.001 GB"):
+            client.status("late")
         with pytest.raises(grpc.RpcError, match=rf"`paramserver delete {client.status('large').name}`"):
             alice.submit(job(train__steps=2), "next")
         assert all(has_result(alice, job_id) for job_id in ("a", "b", "large"))

@@ -255,7 +255,7 @@ def test_keys_and_revocations_survive_a_kill_and_a_name_can_be_reused(cluster: C
     # Another server with the same server key does not know about the revocations.
     other = cluster.server()
     assert "is not in the list of this server" in status_with(old, other.address)[1]
-    with pytest.raises(grpc.RpcError, match="--state DIR"):
+    with pytest.raises(grpc.RpcError, match="without --no-state"):
         add(other, "alice", "member")
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.storage import state_directory as snapshots
+from paramserver.server.storage import job_folder, restorable
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job
@@ -53,13 +53,14 @@ class ServersWithLostState(Servers):
 def reads(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     """Return a list that records which snapshots are read."""
     found: list[Path] = []
-    read = snapshots.read_snapshot
+    read = restorable.read_snapshot
 
     def note(file: Path) -> tuple[Snapshot | None, str]:
         found.append(file)
         return read(file)
 
-    monkeypatch.setattr(snapshots, "read_snapshot", note)
+    for module in (job_folder, restorable):
+        monkeypatch.setattr(module, "read_snapshot", note)
     return found
 
 

@@ -134,7 +134,7 @@ def test_the_project_of_a_job_is_deleted(cluster: Cluster) -> None:
     until(lambda: any(cluster.folder.glob("state-0/output/*")), "the output")
     assert cluster.run("cli", "delete", "leak", "--server", server.address)[0] == 0
     assert state_files(cluster.folder) == before | {"jobs.json"}
-    assert (cluster.folder / "state-0" / "jobs.json").read_text() == "[]"
+    assert (cluster.folder / "state-0" / "jobs.json").read_text().split() == ["[", "]"]
 
 
 @pytest.mark.long

@@ -284,21 +284,19 @@ def test_many_cancelled_jobs_push_neither_a_result_nor_the_next_job_out_of_the_l
 
 
 @pytest.mark.long
-def test_a_new_job_never_gets_the_result_of_an_earlier_one_with_its_id(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(job_list, "MAX_FINISHED", 2)
-
+def test_a_new_job_never_gets_the_result_of_an_earlier_one_with_its_id(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(tmp_path) as jobs:
             for job_id in "abcd":
                 await ended(jobs, job_id, job())
-            # The list has forgotten `a`, and still knows `c`.
-            for job_id in "ca":
-                await ended(jobs, job_id, job(5, durability="none"))
-                await ended(jobs, f"after {job_id}", job())
-                with pytest.raises(JobFailed, match="no longer has its parameters"):
-                    await jobs.find(job_id)
+            with pytest.raises(RequestError, match="would replace its result"):
+                await jobs.queue.submit("c", job(5))
+            # The file of `a` stays, as if somebody had put it back after `delete`.
+            jobs.job_list.remove("a")
+            await ended(jobs, "a", job(5, durability="none"))
+            await ended(jobs, "after a", job())
+            with pytest.raises(JobFailed, match="no longer has its parameters"):
+                await jobs.find("a")
 
     asyncio.run(scenario())
 

@@ -89,7 +89,7 @@ def test_a_full_disk_neither_stops_the_job_nor_loses_its_result(control: tuple[A
     service, address = control
     run, job = tmp_path / "run", make_job()
     service.script.update(Submit=[accept_job], Watch=[watch_reply("done", steps=STEPS)], Pull=[send_parameters])
-    with full(2500), pytest.raises(RequestError) as caught:
+    with full(3000), pytest.raises(RequestError) as caught:
         train(job, server=address, run=run)
     assert str(caught.value).startswith("the job is done, but its results cannot be written: ")
     assert str(caught.value).endswith("; free some space, then run the same command again")

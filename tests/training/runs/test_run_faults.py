@@ -174,7 +174,7 @@ def test_a_program_takes_over_the_directory_of_a_job_file_only_if_that_has_not_t
     (tmp_path / "train.py").touch()
     command = find_command(str(tmp_path / "train.py"))
     with RunDirectory(tmp_path / "begun") as directory:
-        directory.snapshots.begin(make_job(), tmp_path, 1)
+        directory.begin(make_job(), tmp_path, 1)
     with RunDirectory(tmp_path / "begun") as directory:
         directory.begin_program(command)
     assert {file.name for file in tmp_path.glob("begun/*.json")} == {"job.json", "format.json"}
