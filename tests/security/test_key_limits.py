@@ -179,8 +179,10 @@ def test_a_key_over_its_quota_loses_no_result_and_is_told_what_to_delete(cluster
     cluster.worker(admin, "w")
     with RunClient(admin.address) as client:
         until(lambda: client.status("bob").state == "done", "the other key's job")
-        with pytest.raises(JobFailed, match=r"its quota is 0\.001 GB"):
+        with pytest.raises(JobFailed, match=r"its quota is 0\.001 GB") as failure:
             client.status("late")
+        # The job's workers hear this reason too.
+        assert client.status("large").name not in str(failure.value)
         with pytest.raises(grpc.RpcError, match=rf"`paramserver delete {client.status('large').name}`"):
             alice.submit(job(train__steps=2), "next")
         assert all(has_result(alice, job_id) for job_id in ("a", "b", "large"))
