@@ -59,7 +59,7 @@ def test_with_the_log_every_push_that_has_returned_is_in_theta(cluster: Cluster)
 
 def test_a_server_without_state_refuses_the_log_and_its_crash_fails_the_loop(cluster: Cluster) -> None:
     servers = Servers(cluster, 1)
-    with pytest.raises(ps.RequestError, match="--state"):
+    with pytest.raises(ps.RequestError, match="--no-state"):
         connect(servers.addresses, "log", mode="async", durability="log")
     with pytest.raises(ps.JobFailed, match="--state"), connect(servers.addresses, "lost") as server:  # noqa: PT012
         for _ in server.steps():

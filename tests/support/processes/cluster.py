@@ -132,7 +132,7 @@ class Cluster:
 
     def server(self, listen: str = "127.0.0.1:0", *arguments: str) -> Control:
         """Start a server and return a client of it once it listens. It saves nothing unless it is given `--state`."""
-        if "--state" not in arguments:
+        if not any(each.startswith("--state") for each in arguments):
             arguments = (*arguments, "--no-state")
         if listen == "127.0.0.1:0":
             listen = f"127.0.0.1:{self.port()}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from contextlib import nullcontext
 from functools import partial
+from threading import Thread
 from typing import Any
 
 import pytest
@@ -18,7 +19,7 @@ from torch.utils.data import DataLoader, WeightedRandomSampler  # noqa: E402
 
 import paramserver as ps  # noqa: E402
 from paramserver.torch import connect, load  # noqa: E402
-from tests.support.processes.cluster import Cluster  # noqa: E402
+from tests.support.processes.cluster import Cluster, until  # noqa: E402
 from tests.support.processes.servers import Servers  # noqa: E402
 from tests.support.processes.torch_ranks import Ranks, die, largest_difference, pause  # noqa: E402
 from tests.support.storage.file_size_limit import resource_limit  # noqa: E402
@@ -183,14 +184,39 @@ def test_after_a_crash_save_writes_the_validated_model_or_nothing(cluster: Clust
     assert not is_guarded or largest_difference(load(file, model).state_dict(), model.state_dict()) == 0
 
 
-def test_save_keeps_its_earlier_file_if_a_full_disk_has_let_a_crash_undo_the_model(cluster: Cluster) -> None:
+def test_a_validation_waits_for_a_full_disk_and_then_survives_a_crash(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    servers, model, file = Servers(cluster, 1, keep=True), Recommender(), cluster.folder / "best.safetensors"
+    pid = servers.coordinator.process.pid
+
+    def make_room() -> None:
+        until(lambda: "until the server can write a snapshot" in caplog.text, "the warning")
+        resource_limit(pid, -1)
+
+    with connect(model, ratings(), epochs=4, address=servers.addresses, name="a", rank=0, workers=1) as run:
+        resource_limit(pid, 100)
+        until_epoch_1_has_ended(run, model)
+        (operator := Thread(target=make_room)).start()
+        assert run.should_validate
+        operator.join()
+        servers.kill(0)
+        run.save(file)
+        run.stop()
+    assert largest_difference(load(file, model).state_dict(), model.state_dict()) == 0
+
+
+def test_save_keeps_its_earlier_file_if_a_crash_has_undone_the_model(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     servers, model, file = Servers(cluster, 1, keep=True), Recommender(), cluster.folder / "saved/best.safetensors"
     file.parent.mkdir()
     job = {"address": servers.addresses, "name": "a", "rank": 0, "workers": 1}
     with pytest.raises(ps.RolledBack, match="was not written"), connect(model, ratings(), epochs=4, **job) as run:  # noqa: PT012
         run.save(file)
         file.write_bytes(b"the earlier file")
-        resource_limit(servers.coordinator.process.pid, 100)
+        # This is how a lost snapshot looks to the rank.
+        monkeypatch.setattr(run.server, "_checkpoint", lambda **_: True)
         until_epoch_1_has_ended(run, model)
         assert run.should_validate
         servers.kill(0)
