@@ -60,7 +60,9 @@ class Cluster:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._processes: list[subprocess.Popen[str]] = []
-        self._start("server", ["-m", "paramserver.server", "--listen", f"unix:{folder}/socket"], "listening on")
+        self._start(
+            "server", ["-m", "paramserver.server", "--no-state", "--listen", f"unix:{folder}/socket"], "listening on"
+        )
         self.address = f"unix:{folder}/socket"
         self._channel = open_channel(self.address)
         self.control = rpc.ControlServiceStub(self._channel)
