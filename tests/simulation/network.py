@@ -318,7 +318,9 @@ class Channel:
         """Lose some of the messages in flight. Return when the last remaining one arrives."""
         self._held.clear()
         self._closed_at = min(self._closed_at, self._network.clock.now)
-        self._cut = self._arrived + int(self._network.rng.random() * (self._sent - self._arrived + 1))
+        cut = self._arrived + int(self._network.rng.random() * (self._sent - self._arrived + 1))
+        # A server that has closed a connection closes it again when it exits. That must not bring a message back.
+        self._cut = min(self._cut, cut)
         return self._last
 
 
