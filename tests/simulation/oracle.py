@@ -47,6 +47,8 @@ class Switch:
     policy: Policy
     asked_at: float
     answered_at: float = math.inf
+    #: The policies that may have been in force while the request was open. Its answer may show any of them.
+    concurrent: list[Policy] = field(default_factory=list)
 
 
 class Origin(NamedTuple):
@@ -218,7 +220,9 @@ class Oracle:
         self.undisturbed &= not policy.backup_workers
         self.most_backups = max(self.most_backups, policy.backup_workers)
         self._most_staleness = max(self._most_staleness, policy.staleness)
-        self._switches.append(Switch(policy, now))
+        self._switches.append(Switch(policy, now, concurrent=[switch.policy for switch in self._switches]))
+        for switch in self._switches:
+            switch.concurrent.append(policy)
         return self._switches[-1]
 
     def switched(self, switch: Switch, now: float) -> None:
@@ -227,9 +231,9 @@ class Oracle:
         # Switches that were answered before this one was requested no longer apply.
         self._switches = [s for s in self._switches if s.answered_at >= switch.asked_at]
 
-    def check_policy(self, train: TrainSection) -> None:
-        """Check that a server has one of the policies that may be in force."""
-        policies = [switch.policy for switch in self._switches]
+    def check_policy(self, train: TrainSection, answered: Switch | None = None) -> None:
+        """Check that a server has one of the policies that may be in force, or had one when it answered a request."""
+        policies = [switch.policy for switch in self._switches] if answered is None else answered.concurrent
         if Policy.of(train) not in policies and not self.corrupted:
             raise self._broken(f"the policy is {Policy.of(train)}, promised was one of {policies}")
 

@@ -26,6 +26,7 @@ from tests.simulation.disk import Place
 from tests.simulation.focuses import Focus
 from tests.simulation.host import STATE, Host
 from tests.simulation.network import WORK_TAG, Context, Network
+from tests.simulation.oracle import Policy, Violation
 from tests.simulation.scenario import Fault, Life, Scenario, as_program, draw_job
 from tests.simulation.user import User
 from tests.simulation.world import World
@@ -845,3 +846,17 @@ def test_a_fallback_is_not_reported_again_if_the_coordinator_restarts_before_the
         assert (rollback.from_version, rollback.to_version) == (0, 0)
 
     world_of_programs(2, ranks=1).run(story)
+
+
+def test_a_late_answer_to_set_may_show_only_a_policy_from_the_time_of_its_request() -> None:
+    oracle = new_world(1).users[0].oracle
+    train = {number: oracle.job.train.model_copy(update={"staleness": number}) for number in range(10, 15)}
+    for number in (10, 11):
+        oracle.switched(oracle.switching(Policy.of(train[number]), number), number + 0.5)
+    late = oracle.switching(Policy.of(train[12]), 12)
+    for number in (13, 14):
+        oracle.switched(oracle.switching(Policy.of(train[number]), number), number + 0.5)
+    oracle.check_policy(train[13], late)
+    for wrong in ((train[10], late), (train[13], None)):
+        with pytest.raises(Violation, match="the policy is"):
+            oracle.check_policy(*wrong)

@@ -257,7 +257,7 @@ class User:
             if error.code() is _REFUSED:
                 raise Violation(f"{changes} is refused: {error.details()}") from None
             return
-        oracle.check_policy(Job.from_json(reply.job_json).train)
+        oracle.check_policy(Job.from_json(reply.job_json).train, switch)
         if oracle.survives:
             oracle.switched(switch, world.clock.now)
         world.promised(f"{self.job_id} has {changes}")
