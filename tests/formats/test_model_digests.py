@@ -29,17 +29,23 @@ def oldest_state(wrapper):
 @pytest.mark.parametrize("kind", RELEASED)
 def test_every_new_attribute_of_a_wrapper_is_listed(kind: str) -> None:
     if kind == "JaxFunction":
-        wrapper = pytest.importorskip("paramserver.jax.function").JaxFunction(lambda *_: 0.0, {"w": np.zeros(1)})
+        pytest.importorskip("jax")
+        from paramserver.jax.function import JaxFunction
+
+        wrapper = JaxFunction(lambda *_: 0.0, {"w": np.zeros(1)})
     else:
         network = pytest.importorskip("torch").nn.Linear(1, 1)
-        wrapper = pytest.importorskip("paramserver.torch.model.module").TorchModule(network, None)
+        from paramserver.torch.model.module import TorchModule
+
+        wrapper = TorchModule(network, None)
         wrapper = wrapper._objective if kind == "Objective" else wrapper
     assert oldest_state(wrapper).keys() == {*RELEASED[kind].split()}
 
 
 def test_a_run_with_the_digest_of_an_earlier_release_continues(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     torch = pytest.importorskip("torch")
-    wrapper = pytest.importorskip("paramserver.torch.model.module").TorchModule
+    from paramserver.torch.model.module import TorchModule
+
     data = torch.ones(8, 1), torch.ones(8, 1)
 
     def train(steps, bias=True):
@@ -47,9 +53,9 @@ def test_a_run_with_the_digest_of_an_earlier_release_continues(tmp_path: Path, m
         return ps.train(network, data, loss=torch.nn.MSELoss(), steps=steps, run=tmp_path, workers=0, progress=False)
 
     with monkeypatch.context() as patch:
-        today = wrapper.__getstate__
+        today = TorchModule.__getstate__
         released = RELEASED["TorchModule"].split()
-        patch.setattr(wrapper, "__getstate__", lambda self: {name: today(self)[name] for name in released})
+        patch.setattr(TorchModule, "__getstate__", lambda self: {name: today(self)[name] for name in released})
         train(2)
     job_id = json.loads((tmp_path / "origin.json").read_bytes())["job_id"]
     with pytest.raises(ps.RequestError, match="the model has changed"):
