@@ -12,6 +12,9 @@ from paramserver.server.engine.barrier import Barrier
 from paramserver.wire.job.methods import Consistency, Methods, policy_allows_start
 from paramserver.wire.job.schema import TrainSection
 
+#: In `async`, a shard may lead the slowest one by this share of the steps that the slowest has left.
+LEAD_SHARE = 0.1
+
 
 @dataclass(frozen=True, slots=True)
 class Policy:
@@ -41,8 +44,8 @@ class Policy:
         return self.max_delay is not None and delay > self.max_delay
 
 
-def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int = 0) -> Policy:
-    """Return the policy that a job asks for.
+def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int = 0, steps: int = 0) -> Policy:
+    """Return the policy that a job asks for. Each shard has to take `steps` steps; 0 if there is no such number.
 
     sync: rounds of all shards (Valiant, "A Bridging Model for Parallel Computation", 1990). Warning: a round takes as
     long as its slowest shard. A round does not wait for backup workers (Chen et al., "Revisiting Distributed
@@ -54,8 +57,9 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
 
     async: every gradient is applied when it arrives (Dean et al., "Large Scale Distributed Deep Networks", 2012,
     section 4.1), unless it is older than `max_delay` (Maranjyan, Tyurin & Richtárik, "Ringmaster ASGD", 2025,
-    algorithm 4, with a threshold of max_delay + 1). Warning: old gradients need smaller learning rates. A bound below
-    a shard's usual delay excludes the shard. With `train.weighted`, shards can also wait; see `weighting`.
+    algorithm 4, with a threshold of max_delay + 1). Warning: a bound below a shard's usual delay excludes the shard.
+    A job with `steps` has to wait for its slowest shard anyway. So the others may lead only by a share of its remaining
+    steps, and the job does not end on one shard's data. With `train.weighted`, shards can also wait; see `weighting`.
 
     A user-defined class decides when a shard may start, see `methods.Consistency`. Otherwise it behaves like async.
     """
@@ -95,9 +99,10 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
             )
         case "async":
             return Policy(
-                lambda _shard, _clocks, _slowest: True,
+                _within_share(steps, train.staleness) if steps else lambda _shard, _clocks, _slowest: True,
                 has_rounds=False,
                 max_delay=max_delay,
+                bound="and the job must not end on its data alone" if steps else "",
                 allows_moves=allows_moves,
             )
 
@@ -121,6 +126,11 @@ def why_it_waits(policy: Policy, clocks: Sequence[int], shard: int, slowest: Seq
 def _within(lead: int) -> Callable[[int, Sequence[int], int], bool]:
     """Return the rule that a shard is at most `lead` steps ahead of the slowest."""
     return lambda shard, clocks, slowest: clocks[shard] - slowest <= lead
+
+
+def _within_share(steps: int, min_lead: int) -> Callable[[int, Sequence[int], int], bool]:
+    """Return the rule that a shard's lead shrinks as the slowest shard approaches its last step."""
+    return lambda shard, clocks, slowest: clocks[shard] - slowest <= max(min_lead, LEAD_SHARE * (steps - slowest))
 
 
 def _custom_rule(policy: Consistency, train: TrainSection) -> Callable[[int, Sequence[int], int], bool]:

@@ -161,9 +161,6 @@ def divergence_advice(job: Job) -> str:
     lower = f"lower {learning_rate_setting(job)}"
     if train.weighted:
         lower += f" (with weighted, the gradient of a slow shard can count about {train.staleness + 1} times)"
-    elif train.mode != "sync" and job.data.shards > 1 and train.local_learning_rate is None:
-        parts = "shards" if job.program is None else "workers"
-        lower += f" (in {train.mode} mode each of the {job.data.shards} {parts} makes a separate update at this rate)"
     if job.program is not None:
         lower = f"scale the features, check the gradient's sign, or {lower}, and start a new run"
     return f"{error_feedback_advice(job)}{lower}{_standardize_advice(job)}"

@@ -18,12 +18,14 @@ from paramserver.server.partition.norms import clip_factor, needs_norm, squared_
 from paramserver.server.partition.optimizers import StepInfo, fused, lbfgs, make_optimizer, slice_state
 from paramserver.server.partition.optimizers.custom import custom_optimizer
 from paramserver.server.partition.optimizers.groups import group_ranges_by_block
-from paramserver.server.partition.optimizers.optimizer import drop_subnormal
+from paramserver.server.partition.optimizers.optimizer import Part, drop_subnormal
+from paramserver.server.partition.optimizers.rounds import in_rounds, staleness_factor, total_with
 from paramserver.server.partition.optimizers.schedule import learning_rate
 from paramserver.server.partition.round_sum import GradientBlocks, Terms
 from paramserver.system.cores import usable_cores
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.optimizer_section import OptimizerSection
+from paramserver.wire.job.rounds import adds_pushes
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Ending
 from paramserver.wire.tensors import kernels
@@ -43,7 +45,7 @@ BLOCKS_PER_THREAD = 16
 #: Up to this many blocks are checked for NaN on one thread, because waking a second thread would take longer.
 MAX_BLOCKS_CHECKED_SERIALLY = 32
 
-#: Number of updates between sweeps of the optimizer's state for subnormal numbers, which slow arithmetic down.
+#: Number of steps between sweeps of the optimizer's state for subnormal numbers, which slow arithmetic down.
 SWEEP_INTERVAL = 16
 
 #: numpy releases the interpreter lock, so two threads use two memory channels. Further threads rarely help.
@@ -65,8 +67,10 @@ class Updater:
         total_steps: int,
         fuse: bool | None = None,
         has_tables: bool = False,
+        round_size: int = 1,
     ) -> None:
         self._has_tables = has_tables
+        self._round_size = round_size
         self._job = job
         self._methods = methods
         self._layout = layout
@@ -76,9 +80,10 @@ class Updater:
             fuse = kernels.AVAILABLE and layout.size >= MIN_COMPILED_SIZE
         self._fuse = fuse
         if methods.optimizer is None:
-            self._optimizer = make_optimizer(job.optimizer, fuse)
+            optimizer = make_optimizer(job.optimizer, fuse)
         else:
-            self._optimizer = custom_optimizer(methods.optimizer, job.optimizer.name)
+            optimizer = custom_optimizer(methods.optimizer, job.optimizer.name)
+        self._optimizer = in_rounds(optimizer, job, round_size)
         self.state = self._optimizer.init(layout.size, layout.dtype)
         #: See `StepInfo.earlier_updates`.
         self.earlier_updates = 0
@@ -87,7 +92,7 @@ class Updater:
         #: The range of each block in the flat vector.
         self._block_ranges = [slice(start, min(start + block, layout.size)) for start in starts]
         #: For each block, the ranges of its parameter groups; empty if no group has separate settings.
-        self._group_ranges = group_ranges_by_block(job.optimizer, layout, self._block_ranges, fuse)
+        self._group_ranges = group_ranges_by_block(job, layout, self._block_ranges, fuse, round_size)
         self._uses_line_search = job.optimizer.uses_line_search
         self._needs_norm = needs_norm(job)
         #: Names of the averaged tensors on all servers.
@@ -112,7 +117,7 @@ class Updater:
     def change_settings(self, job: Job) -> None:
         """Use the learning rate of `job` from the next update on. The optimizer keeps its state."""
         self._job = job
-        self._group_ranges = group_ranges_by_block(job.optimizer, self._layout, self._block_ranges, self._fuse)
+        self._group_ranges = group_ranges_by_block(job, self._layout, self._block_ranges, self._fuse, self._round_size)
 
     def gradient(self, blocks: GradientBlocks, headers: Sequence[GradientHeader]) -> Array:
         """Combine the shards' gradients into one vector. For robust aggregation, each gradient is a term."""
@@ -128,6 +133,10 @@ class Updater:
                 if tensor.name in self.averaged:
                     whole[tensor.place] *= 1.0 / (scale * sum(header.samples for header in headers))
         return whole
+
+    def measured(self, gradient: Array, part: Part | None) -> Array:
+        """Return the vector whose norm an update needs. For a part of a step, that is the total of its round."""
+        return gradient if part is None else total_with(gradient, self.state, part)
 
     def _scales_averages_separately(self, headers: Sequence[GradientHeader]) -> bool:
         """Return whether averaged tensors need a separate scale. They are always means over samples."""
@@ -151,8 +160,9 @@ class Updater:
         gradient: Array | None = None,
         global_squared_norm: float | None = None,
         weight: float = 1.0,
+        part: Part | None = None,
     ) -> float | None:
-        """Update `theta` in place; return the norm of the gradient if the job needs it.
+        """Update `theta` in place; return the norm of the step's gradient if the job needs it.
 
         The shards' gradients are summed, and divided by their weights if the job reduces by mean.
 
@@ -161,11 +171,12 @@ class Updater:
             headers: one for each shard.
             rows: numbers that add up to the sum of squares of the gradients of table rows.
             gradient: the combined gradient, if it was computed before.
-            global_squared_norm: the gradient's sum of squares over all servers, if this server holds only a part.
-            weight: multiplies the gradient after it is clipped, except in averaged tensors.
+            global_squared_norm: the sum of squares of what is `measured` on all servers, if there are several.
+            weight: multiplies the gradient of a whole step after it is clipped, except in averaged tensors.
+            part: None if the update is a whole step.
         """
-        info, scale, staleness_factor = update_scalars(
-            self._job, self._total_steps, version, step, headers, self.earlier_updates, self._has_tables
+        info, scale, staleness = update_scalars(
+            self._job, self._total_steps, version, step, headers, self.earlier_updates, self._has_tables, part=part
         )
         if self._uses_line_search:
             info = info._replace(loss=mean_loss(headers))
@@ -186,9 +197,13 @@ class Updater:
             factor = weight
             if self._needs_norm:
                 if global_squared_norm is None:
-                    global_squared_norm = squared_norm(self._layout, gradient, rows, self.averaged)
-                gradient_norm = math.sqrt(global_squared_norm)
-                factor *= clip_factor(gradient_norm, self._job.optimizer.clip_norm)
+                    global_squared_norm = squared_norm(self._layout, self.measured(gradient, part), rows, self.averaged)
+                gradient_norm = math.sqrt(global_squared_norm) * (1.0 if part is None else part.scale)
+                clip = clip_factor(gradient_norm, self._job.optimizer.clip_norm)
+                if part is None:
+                    factor *= clip
+                else:
+                    info = info._replace(part=part._replace(scale=part.scale * clip))
             if factor != 1.0:
                 for place in self._clipped:
                     gradient[place] *= factor
@@ -198,7 +213,8 @@ class Updater:
                 return gradient_norm
             blocks = [[gradient[place]] for place in self._block_ranges]
             scale = 1.0
-        self._update_blocks(theta, blocks, scale * staleness_factor, info, sweeps=version % SWEEP_INTERVAL == 0)
+        sweeps = version % (SWEEP_INTERVAL * self._round_size) == 0
+        self._update_blocks(theta, blocks, scale * staleness, info, sweeps)
         return gradient_norm
 
     def _update_blocks(self, theta: Array, blocks: GradientBlocks, scale: float, info: StepInfo, sweeps: bool) -> None:
@@ -218,6 +234,8 @@ class Updater:
                     _add_up(terms, scale, summed)
                     for group_range in self._group_ranges[index]:
                         if self.pushed_as_values and group_range.optimizer is None:
+                            if info.part is not None and info.part.is_empty:
+                                continue
                             _to_change(summed[group_range.place], block[group_range.place], info.delay)
                         group_range.update(block, summed, state, info, scratch)
                 elif update_by_terms is not None:
@@ -264,34 +282,29 @@ def update_scalars(
     earlier_updates: int,
     has_tables: bool,
     rule: OptimizerSection | None = None,
+    part: Part | None = None,
 ) -> tuple[StepInfo, float, float]:
     """Return the optimizer's step info, the `mean_scale`, and a factor for staleness.
 
-    With `staleness_scaling` the learning rate is divided by 1 + delay, after Zhang et al., "Staleness-aware Async-SGD
-    for Distributed Deep Learning", 2015. The last factor is 1 except for `ftrl`: its state assumes one learning rate
-    for all steps, so the gradient is scaled instead. `rule` is a table's optimizer, which can differ from the job's.
-
-    Warning: if all delays are equal, this is the same as a smaller learning rate.
+    For a whole step, `staleness_scaling` lowers the learning rate. The last factor is 1 except for `ftrl`: its state
+    assumes one learning rate for all steps, so the gradient is scaled instead. `rule` is a table's optimizer, which can
+    differ from the job's.
     """
     rate = learning_rate(job.optimizer, step, total_steps)
     scale = mean_scale(job, headers, has_tables)
     delay = version - 1 - min(header.version for header in headers)
-    staleness_factor = 1.0 / (1 + delay) if job.train.staleness_scaling else 1.0
-    info = StepInfo(earlier_updates + version, rate, delay=delay, seed=job.train.seed, earlier_updates=earlier_updates)
-    if (rule or job.optimizer).record.has_fixed_rate:
-        return info, scale, staleness_factor
-    return info._replace(learning_rate=rate * staleness_factor), scale, 1.0
+    number = earlier_updates + (version if part is None else -(-version // part.round.size))
+    info = StepInfo(number, rate, delay=delay, seed=job.train.seed, earlier_updates=earlier_updates, part=part)
+    # The weight of a part includes this factor.
+    factor = staleness_factor(job, delay, 1) if part is None else 1.0
+    if factor == 1.0 or (rule or job.optimizer).record.has_fixed_rate:
+        return info, scale, factor
+    return info._replace(learning_rate=rate * factor), scale, 1.0
 
 
 def mean_scale(job: Job, headers: Sequence[GradientHeader], has_tables: bool) -> float:
-    """Return the factor that turns a sum of gradients into their mean; 1 if the job reduces by sum.
-
-    It is also 1 for the local steps of a model with tables. Its workers have divided their changes by the number of
-    shards, so that a push counts the same whether it is applied alone or in a round.
-    """
-    if job.train.reduce == "sum" or (has_tables and job.train.uses_local_steps):
-        return 1.0
-    return 1.0 / _total_weight(headers)
+    """Return the factor that turns a sum of gradients into their mean; 1 if the job `adds_pushes`."""
+    return 1.0 if adds_pushes(job, has_tables) else 1.0 / _total_weight(headers)
 
 
 def mean_loss(headers: Sequence[GradientHeader]) -> float:

@@ -25,7 +25,9 @@ class ProgramService(rpc.ProgramServiceServicer):
             wanted = Job.from_json(request.job_json) if request.job_json else None
             requester = Caller(request.user, identity_of(context), caller_address(context))
             job_id, job = await run_to_completion(
-                self._programs.open(request.name, wanted, requester, request.finished_ok, request.held_job_ids)
+                self._programs.open(
+                    request.name, wanted, requester, request.finished_ok, request.held_job_ids, request.sets_reduce
+                )
             )
         return pb.OpenProgramResponse(job_id=job_id, job_json=job.to_json())
 

@@ -54,8 +54,7 @@ def server_rate(model: Model, data: JobData, theta: Params, shard: int, square_s
     job = data.job
     optimizer = job.optimizer
     train = job.train
-    shards = job.data.shards
-    rows = _rows_per_batch(data) * (shards if train.mode == "sync" else 1)
+    rows = _rows_per_batch(data) * job.data.shards
     # Momentum multiplies a gradient's total effect by 1 / (1 − momentum).
     factor = 1 / (1 - optimizer.momentum)
     if train.reduce == "sum":
@@ -67,15 +66,13 @@ def server_rate(model: Model, data: JobData, theta: Params, shard: int, square_s
         factor /= math.sqrt(train.local_steps)
         # Adagrad shortens its steps by itself when it meets unusual rows, so only the typical curvature counts.
         rows = MAX_BATCH_ROWS
-    # Outside `sync`, all shards may push a gradient of the same θ.
-    pushes = 1 if train.mode == "sync" else shards
-    curvature = pushes * (_batch_curvature(model, data, theta, shard, rows) + optimizer.weight_decay)
+    curvature = _batch_curvature(model, data, theta, shard, rows) + optimizer.weight_decay
     if optimizer.name == "sgd":
         for each in _readable_shards(data, shard):
             was_read = data.has_read(each)
             curvature = max(curvature, _outlier_curvature(model, data, theta, each) / rows)
             if job.data.contiguous_shards:
-                curvature = max(curvature, pushes * _batch_curvature(model, data, theta, each, rows))
+                curvature = max(curvature, _batch_curvature(model, data, theta, each, rows))
             if not was_read:
                 data.forget(each)
     lowest = MIN_ADAGRAD_RATE if optimizer.name == "adagrad" and not job.task.start else 0.0

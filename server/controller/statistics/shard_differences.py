@@ -56,8 +56,6 @@ def _sensitivity(job: Job, rows: Sequence[int]) -> tuple[str, str] | None:
     train = job.train
     if train.uses_local_steps:
         return "each shard takes local steps on its own rows", "set shards=1"
-    if train.mode != "sync" and not train.weighted:
-        return f"in mode {train.mode} each update comes from a single shard", 'use mode="sync"'
     if train.is_robust:
         return f"aggregate = {train.aggregate!r} discards shards that stand out", 'use aggregate="mean"'
     if train.mode == "sync" and train.backup_workers:

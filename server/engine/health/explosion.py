@@ -85,9 +85,6 @@ def _overshoots(engine: EngineView, growth: Growth) -> bool:
     rate = optimizer.learning_rate
     if job.train.reduce == "sum":
         rate *= sum(shard.samples for shard in engine.leases.shards)
-    elif job.train.mode != "sync":
-        # All ranks push a gradient of about the same θ.
-        rate *= job.data.shards
     return optimizer.name == "sgd" and not optimizer.clip_norm and rate * growth.last.gradient >= growth.last.theta
 
 

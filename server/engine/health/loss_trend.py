@@ -9,7 +9,6 @@ This module imports no grpc, no threading, no time and no random.
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple
@@ -91,9 +90,9 @@ class LossTrend:
         if len(self.losses) > 2 * WINDOW:
             del self.losses[WINDOW]
 
-    def explain_no_gain(self, engine: EngineView, growth: Growth, staleness: Counter[int]) -> str:
+    def explain_no_gain(self, engine: EngineView, growth: Growth) -> str:
         """Return a warning if the loss has not fallen; empty if it has, or if the losses do not tell."""
-        has_moved = _has_theta_moved(engine.job, growth, engine.version)
+        has_moved = _has_theta_moved(engine.job, growth, engine.step)
         losses = self._compare(has_moved)
         if losses is None:
             return ""
@@ -102,7 +101,7 @@ class LossTrend:
         has_one_fallen = any(shard.samples and shard.loss < limit for shard in engine.leases.shards)
         if has_one_fallen and has_moved and not engine.policy.has_rounds:
             return ""
-        return _describe(losses) + _advice(engine.job, losses, growth, staleness, has_moved)
+        return _describe(losses) + _advice(engine.job, losses, growth, has_moved)
 
     def _compare(self, has_theta_moved: bool) -> NoGain | None:
         """Return the first and the last loss, unless they show a gain or could hide one."""
@@ -135,7 +134,7 @@ class LossTrend:
         return NoGain(first, last, self.highest if has_jumped else None, has_risen)
 
 
-def _has_theta_moved(job: Job, growth: Growth, updates: int) -> bool:
+def _has_theta_moved(job: Job, growth: Growth, steps: int) -> bool:
     """Return whether the magnitude of θ has changed, or the updates were large enough to change its other values."""
     if not growth.first.gradient:
         return False
@@ -143,7 +142,7 @@ def _has_theta_moved(job: Job, growth: Growth, updates: int) -> bool:
     rate = max([optimizer.learning_rate, *(group.learning_rate or 0.0 for group in optimizer.groups)])
     # The other optimizers take steps of about the learning rate, whatever the size of the gradient.
     step = rate * growth.peak if optimizer.name == "sgd" else rate
-    return max(updates * step, abs(growth.last.theta - growth.first.theta)) >= MIN_DISTANCE
+    return max(steps * step, abs(growth.last.theta - growth.first.theta)) >= MIN_DISTANCE
 
 
 def _describe(losses: NoGain) -> str:
@@ -156,7 +155,7 @@ def _describe(losses: NoGain) -> str:
     )
 
 
-def _advice(job: Job, losses: NoGain, growth: Growth, staleness: Counter[int], has_theta_moved: bool) -> str:
+def _advice(job: Job, losses: NoGain, growth: Growth, has_theta_moved: bool) -> str:
     """Return what to try, given the likely causes that the server can see."""
     assert job.program is not None
     rate = learning_rate_setting(job)
@@ -168,12 +167,6 @@ def _advice(job: Job, losses: NoGain, growth: Growth, staleness: Counter[int], h
     has_overshot = losses.has_risen or losses.peak is not None
     if not has_theta_moved and not has_overshot:
         return f"raise {rate}, because θ has hardly moved"
-    mean_staleness = sum(lag * count for lag, count in staleness.items()) / staleness.total()
-    if job.optimizer.momentum and mean_staleness > 0:
-        return (
-            f"lower momentum={job.optimizer.momentum:g}, and then {rate}: the mean staleness was "
-            f"{mean_staleness:.2g}, and stale gradients act like additional momentum"
-        )
     if has_overshot:
         return f"lower {rate}, or check the gradient's sign"
     return f"check that each step pulls θ and pushes the gradient of that step's loss, or change {rate}"

@@ -165,5 +165,5 @@ def _explain_absence(engine: EngineView, rank: int) -> str:
     others = "alone" if len(engine.clocks) - engine.clocks.count(engine.total_steps) <= 1 else "almost alone"
     return (
         f"rank {slowest} trains {others}: {absence}. {drift}. "
-        f'To prevent that, pass weighted=True and {instead}, or use mode="ssp" or "sync"'
+        f"To prevent that, lower staleness, or pass weighted=True and {instead}"
     )

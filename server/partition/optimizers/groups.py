@@ -9,8 +9,10 @@ from typing import NamedTuple
 
 from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.server.partition.optimizers.optimizer import Array, Optimizer, State, StepInfo, slice_state
+from paramserver.server.partition.optimizers.rounds import in_rounds
 from paramserver.wire.job.optimizer_section import OptimizerSection, TensorGroup
 from paramserver.wire.job.parameter_checks import check_dense_groups
+from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors import kernels
 from paramserver.wire.tensors.embeddings import PLACEHOLDER
 from paramserver.wire.tensors.layout import Layout
@@ -54,17 +56,23 @@ def optimizer_of(
 
 
 def group_ranges_by_block(
-    section: OptimizerSection, layout: Layout, blocks: Sequence[slice], fuse: bool
+    job: Job, layout: Layout, blocks: Sequence[slice], fuse: bool, round_size: int
 ) -> list[list[GroupRange]]:
     """Return the group ranges of each block, or [] if all tensors have the same settings."""
+    section = job.optimizer
     if not section.groups:
         return []
     ranges = []
+    #: By the identity of the group. A model can have hundreds of ranges, but has few groups.
+    by_group: dict[int, tuple[Optimizer | None, float]] = {}
     groups = section.groups_of([tensor.name for tensor in layout.tensors if tensor.name != PLACEHOLDER])
     check_dense_groups(groups)
     for group, tensors in groupby(layout.tensors, lambda tensor: groups.get(tensor.name)):
         members = [*tensors]
-        ranges.append((members[0].place.start, members[-1].place.stop, optimizer_of(section, group, fuse)))
+        if id(group) not in by_group:
+            optimizer, rate = optimizer_of(section, group, fuse)
+            by_group[id(group)] = optimizer and in_rounds(optimizer, job, round_size), rate
+        ranges.append((members[0].place.start, members[-1].place.stop, by_group[id(group)]))
     stops = [stop for _, stop, _ in ranges]
     return [
         [

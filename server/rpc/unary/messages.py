@@ -16,8 +16,8 @@ from paramserver.wire.tensors.layout import Array, Layout, is_finite
 from paramserver.wire.transport.data_channel import MAX_BYTES
 
 
-def job_of(request: api.CreateRequest) -> Job:
-    """Return the job that a request describes.
+def job_of(request: api.CreateRequest) -> tuple[Job, bool]:
+    """Return the job that a request describes, and whether it sets `reduce`.
 
     Raises:
         RequestError: if it is invalid.
@@ -38,7 +38,7 @@ def job_of(request: api.CreateRequest) -> Job:
     settings.setdefault("dtype", "float64")
     # Sort the names, because a map has no order.
     shapes = {name: tuple(request.init[name].shape) for name in sorted(request.init)}
-    return program_job(shapes, {}, request.workers, True, settings)
+    return program_job(shapes, {}, request.workers, True, settings), "reduce" in settings
 
 
 def check_supported(job: Job, rank: int | None) -> None:

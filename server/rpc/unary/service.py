@@ -43,13 +43,14 @@ class ParameterService(ParameterServiceServicer):
         """Create or join a job, and send its first θ."""
         async with AbortOnError(context):
             self._check_single_server()
-            job = messages.job_of(request)
+            job, sets_reduce = messages.job_of(request)
             requester = Caller("", identity_of(context), caller_address(context))
             messages.check_supported(job, request.rank)
             layout = layout_of(job)
             messages.check_size(layout, as_bytes=True)
             theta = messages.to_vector("init", request.init, layout)
-            job_id, _ = await run_to_completion(self._programs.open(request.name, job, requester, request.finished_ok))
+            opening = self._programs.open(request.name, job, requester, request.finished_ok, sets_reduce=sets_reduce)
+            job_id, _ = await run_to_completion(opening)
             while self._jobs.job_list.is_waiting(job_id):
                 await self._wait_for_change()
             controller = self._programs.running(job_id)

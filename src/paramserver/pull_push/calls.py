@@ -100,10 +100,11 @@ class Calls:
             self._logged_at[message] = now
             log.warning("%s", message)
 
-    def open(self, name: str, job: Job | None, finished_ok: bool) -> tuple[str, Job]:
+    def open(self, name: str, job: Job | None, finished_ok: bool, sets_reduce: bool = True) -> tuple[str, Job]:
         """Create or join a job, and return its id and its settings. Wait if somebody else has to create it."""
         job_json = "" if job is None else job.to_json()
         request = pb.OpenProgramRequest(name=name, job_json=job_json, user=user_and_host(), finished_ok=finished_ok)
+        request.sets_reduce = sets_reduce
         request.held_job_ids.extend(held_jobs.ids())
         response = self.retry(lambda: self._call(lambda: self._stub.OpenProgram(request)), NotReady)
         return response.job_id, Job.from_json(response.job_json)

@@ -129,6 +129,10 @@ def _divide_parameters(parts: Sequence[Parameters], job: Job, folder: Path | Non
     current = divide([Frozen(0, part.theta, part.tables) for part in parts])
     best = divide_best(first.best)
     former_best = divide_best(first.former_best)
+    round_rows = {
+        name: _divide_table([as_contents(part.round_rows[name]) for part in parts], len(layouts), new_file)
+        for name in first.round_rows
+    }
     return [
         Parameters(
             layout,
@@ -138,6 +142,8 @@ def _divide_parameters(parts: Sequence[Parameters], job: Job, folder: Path | Non
             best[number],
             former_best[number],
             first.earlier_updates,
+            first.round,
+            {name: divided[number] for name, divided in round_rows.items()},
         )
         for number, layout in enumerate(layouts)
     ]

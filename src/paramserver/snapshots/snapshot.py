@@ -22,11 +22,12 @@ from pydantic import ValidationError
 from safetensors import SafetensorError, safe_open
 
 from paramserver.snapshots.engine_state import EngineState
-from paramserver.snapshots.parameters import Contents, Frozen, Parameters, TableVersion, release
+from paramserver.snapshots.parameters import Contents, Frozen, Parameters, Round, TableVersion, release
 from paramserver.snapshots.table_files import whole_theta
 from paramserver.system.mapped_files import Content, mapping_of, range_in
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, StateError, UnreadableFile
+from paramserver.wire.job.rounds import round_size
 from paramserver.wire.job.schema import Changed, Job
 from paramserver.wire.job.states import Phase
 from paramserver.wire.limits import MAX_READABLE_HEADER_BYTES
@@ -164,7 +165,8 @@ class Snapshot:
 
     def _tables(self) -> dict[str, TableVersion]:
         """Return all versions of all tables, by the prefix of their arrays in the file."""
-        copies = {} if self.parameters is None else {"table": self.parameters.tables}
+        params = self.parameters
+        copies = {} if params is None else {"table": params.tables, "round.table": params.round_rows}
         copies |= {f"{key}.table": best.tables for key, best in self._bests().items()}
         return {f"{key}/{name}": contents for key, tables in copies.items() for name, contents in tables.items()}
 
@@ -204,6 +206,7 @@ class Snapshot:
             "best": 0 if params is None or params.best is None else params.best.version,
             "former_best": 0 if params is None or params.former_best is None else params.former_best.version,
             "earlier_updates": 0 if params is None else params.earlier_updates,
+            "round": Round() if params is None else params.round,
             "stats": None if stats is None else MessageToDict(stats),
             "validations": [MessageToDict(validation) for validation in self.validations],
         }
@@ -304,8 +307,20 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
 
         state = groups["optimizer"]
         earlier_updates = int(record["earlier_updates"])
+        size, examples, delay = record.get("round", Round())
+        last_round = Round(int(size), float(examples), int(delay))
+        if last_round.size not in (1, round_size(job, bool(record["tables"]))):
+            raise ValueError(f"rounds of {last_round.size} updates do not fit the job")
         parameters = Parameters(
-            layout, flat("theta"), state, tables("table"), best("best"), best("former_best"), earlier_updates
+            layout,
+            flat("theta"),
+            state,
+            tables("table"),
+            best("best"),
+            best("former_best"),
+            earlier_updates,
+            last_round,
+            tables("round.table") if last_round.size > 1 else {},
         )
     return Snapshot(
         job_id=record["job_id"],

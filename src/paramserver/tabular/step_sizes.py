@@ -126,17 +126,13 @@ def _sgd_amplification(sections: Sections, use: str, rows: int) -> float:
     """Return the factor by which other settings would make the steps of `sgd` too long."""
     data = sections["data"]
     train = sections.get("train", {})
-    updates_per_step = 1 if train.get("mode", "sync") == "sync" else max(1, positive_or_zero(data["shards"]))
     factor = 1.0
     if train.get("reduce") == "sum":
         step_rows = rows_per_step(data, rows) * positive_or_zero(train.get("local_steps", 1))
-        factor = max(1, step_rows / updates_per_step)
+        factor = max(1, step_rows)
     if use in CLICK_MODELS and has_few_rows(rows):
         # Such a model has many epochs and no prior, so longer steps would memorise rare ids.
         momentum = sections["optimizer"]["momentum"]
         if isinstance(momentum, float) and 0 < momentum < 1:
             factor /= 1 - momentum
-        # A weighted job lowers its rate anyway.
-        if not train.get("weighted"):
-            factor *= updates_per_step
     return factor

@@ -216,19 +216,7 @@ def _unequal_sites_warning(job: Job, stats: pb.DatasetStats) -> str:
     small = min(stats.sites, key=lambda site: site.rows)
     large = max(stats.sites, key=lambda site: site.rows)
     factor = large.rows / small.rows
-    # A model that learns example by example scales each push by its number of rows.
-    pushes_count_alike = train.mode != "sync" and not train.weighted and job.online is None
-    if train.mode == "async" and not train.weighted and len(stats.sites) > 1:
-        is_unequal = pushes_count_alike and factor > _MAX_ROW_WEIGHT_RATIO
-        sizes = f", and {_describe_rows(small, large, factor)}" if is_unequal else ""
-        weighted = "" if train.uses_local_steps else "set weighted=True, or "
-        return (
-            f"in mode async, the slowest site trains alone at the end{sizes}. If the sites differ, this makes the "
-            f'model worse: {weighted}use mode="sync"'
-        )
-    if pushes_count_alike:
-        why = f'in mode {train.mode}, all sites make equally many updates. Use mode="sync"'
-    elif train.is_robust:
+    if train.is_robust:
         why = f'aggregate = {train.aggregate!r} treats all shards alike. Use aggregate="mean"'
     elif data.batch_of == "shard" and data.batch_size:
         in_step = data.batch_size * data.shards_per_site

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from paramserver.v1 import common_pb2 as paramserver_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cparamserver/v1/program.proto\x12\x0eparamserver.v1\x1a\x1bparamserver/v1/common.proto\"m\n\x12OpenProgramRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08job_json\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x13\n\x0b\x66inished_ok\x18\x04 \x01(\x08\x12\x14\n\x0cheld_job_ids\x18\x06 \x03(\t\"7\n\x13OpenProgramResponse\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x10\n\x08job_json\x18\x02 \x01(\t\"c\n\x12PollProgramRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0e\n\x06shards\x18\x02 \x03(\r\x12-\n\nnot_finite\x18\x03 \x01(\x0b\x32\x19.paramserver.v1.NotFinite\"/\n\tNotFinite\x12\r\n\x05theta\x18\x01 \x01(\x01\x12\x13\n\x0bis_infinite\x18\x02 \x01(\x08\"\xe8\x02\n\x13PollProgramResponse\x12\'\n\x05state\x18\x01 \x01(\x0e\x32\x18.paramserver.v1.JobState\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12?\n\x06\x63locks\x18\x03 \x03(\x0b\x32/.paramserver.v1.PollProgramResponse.ClocksEntry\x12*\n\x08rollback\x18\x04 \x01(\x0b\x32\x18.paramserver.v1.Rollback\x12\x14\n\x07version\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12/\n\x08warnings\x18\x06 \x03(\x0b\x32\x1d.paramserver.v1.ResultWarning\x12\x13\n\x0binit_sha256\x18\x07 \x01(\t\x12\x14\n\x0chas_exploded\x18\x08 \x01(\x08\x1a-\n\x0b\x43locksEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x42\n\n\x08_version\"n\n\x12StopProgramRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x19\n\x0cleaving_rank\x18\x04 \x01(\rH\x00\x88\x01\x01\x42\x0f\n\r_leaving_rank\"(\n\x13StopProgramResponse\x12\x11\n\thas_ended\x18\x01 \x01(\x08\x32\x98\x02\n\x0eProgramService\x12V\n\x0bOpenProgram\x12\".paramserver.v1.OpenProgramRequest\x1a#.paramserver.v1.OpenProgramResponse\x12V\n\x0bPollProgram\x12\".paramserver.v1.PollProgramRequest\x1a#.paramserver.v1.PollProgramResponse\x12V\n\x0bStopProgram\x12\".paramserver.v1.StopProgramRequest\x1a#.paramserver.v1.StopProgramResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cparamserver/v1/program.proto\x12\x0eparamserver.v1\x1a\x1bparamserver/v1/common.proto\"\x82\x01\n\x12OpenProgramRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08job_json\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x13\n\x0b\x66inished_ok\x18\x04 \x01(\x08\x12\x14\n\x0cheld_job_ids\x18\x06 \x03(\t\x12\x13\n\x0bsets_reduce\x18\x07 \x01(\x08\"7\n\x13OpenProgramResponse\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x10\n\x08job_json\x18\x02 \x01(\t\"c\n\x12PollProgramRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0e\n\x06shards\x18\x02 \x03(\r\x12-\n\nnot_finite\x18\x03 \x01(\x0b\x32\x19.paramserver.v1.NotFinite\"/\n\tNotFinite\x12\r\n\x05theta\x18\x01 \x01(\x01\x12\x13\n\x0bis_infinite\x18\x02 \x01(\x08\"\xe8\x02\n\x13PollProgramResponse\x12\'\n\x05state\x18\x01 \x01(\x0e\x32\x18.paramserver.v1.JobState\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12?\n\x06\x63locks\x18\x03 \x03(\x0b\x32/.paramserver.v1.PollProgramResponse.ClocksEntry\x12*\n\x08rollback\x18\x04 \x01(\x0b\x32\x18.paramserver.v1.Rollback\x12\x14\n\x07version\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12/\n\x08warnings\x18\x06 \x03(\x0b\x32\x1d.paramserver.v1.ResultWarning\x12\x13\n\x0binit_sha256\x18\x07 \x01(\t\x12\x14\n\x0chas_exploded\x18\x08 \x01(\x08\x1a-\n\x0b\x43locksEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x42\n\n\x08_version\"n\n\x12StopProgramRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x19\n\x0cleaving_rank\x18\x04 \x01(\rH\x00\x88\x01\x01\x42\x0f\n\r_leaving_rank\"(\n\x13StopProgramResponse\x12\x11\n\thas_ended\x18\x01 \x01(\x08\x32\x98\x02\n\x0eProgramService\x12V\n\x0bOpenProgram\x12\".paramserver.v1.OpenProgramRequest\x1a#.paramserver.v1.OpenProgramResponse\x12V\n\x0bPollProgram\x12\".paramserver.v1.PollProgramRequest\x1a#.paramserver.v1.PollProgramResponse\x12V\n\x0bStopProgram\x12\".paramserver.v1.StopProgramRequest\x1a#.paramserver.v1.StopProgramResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,22 +34,22 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_POLLPROGRAMRESPONSE_CLOCKSENTRY']._loaded_options = None
   _globals['_POLLPROGRAMRESPONSE_CLOCKSENTRY']._serialized_options = b'8\001'
-  _globals['_OPENPROGRAMREQUEST']._serialized_start=77
-  _globals['_OPENPROGRAMREQUEST']._serialized_end=186
-  _globals['_OPENPROGRAMRESPONSE']._serialized_start=188
-  _globals['_OPENPROGRAMRESPONSE']._serialized_end=243
-  _globals['_POLLPROGRAMREQUEST']._serialized_start=245
-  _globals['_POLLPROGRAMREQUEST']._serialized_end=344
-  _globals['_NOTFINITE']._serialized_start=346
-  _globals['_NOTFINITE']._serialized_end=393
-  _globals['_POLLPROGRAMRESPONSE']._serialized_start=396
-  _globals['_POLLPROGRAMRESPONSE']._serialized_end=756
-  _globals['_POLLPROGRAMRESPONSE_CLOCKSENTRY']._serialized_start=699
-  _globals['_POLLPROGRAMRESPONSE_CLOCKSENTRY']._serialized_end=744
-  _globals['_STOPPROGRAMREQUEST']._serialized_start=758
-  _globals['_STOPPROGRAMREQUEST']._serialized_end=868
-  _globals['_STOPPROGRAMRESPONSE']._serialized_start=870
-  _globals['_STOPPROGRAMRESPONSE']._serialized_end=910
-  _globals['_PROGRAMSERVICE']._serialized_start=913
-  _globals['_PROGRAMSERVICE']._serialized_end=1193
+  _globals['_OPENPROGRAMREQUEST']._serialized_start=78
+  _globals['_OPENPROGRAMREQUEST']._serialized_end=208
+  _globals['_OPENPROGRAMRESPONSE']._serialized_start=210
+  _globals['_OPENPROGRAMRESPONSE']._serialized_end=265
+  _globals['_POLLPROGRAMREQUEST']._serialized_start=267
+  _globals['_POLLPROGRAMREQUEST']._serialized_end=366
+  _globals['_NOTFINITE']._serialized_start=368
+  _globals['_NOTFINITE']._serialized_end=415
+  _globals['_POLLPROGRAMRESPONSE']._serialized_start=418
+  _globals['_POLLPROGRAMRESPONSE']._serialized_end=778
+  _globals['_POLLPROGRAMRESPONSE_CLOCKSENTRY']._serialized_start=721
+  _globals['_POLLPROGRAMRESPONSE_CLOCKSENTRY']._serialized_end=766
+  _globals['_STOPPROGRAMREQUEST']._serialized_start=780
+  _globals['_STOPPROGRAMREQUEST']._serialized_end=890
+  _globals['_STOPPROGRAMRESPONSE']._serialized_start=892
+  _globals['_STOPPROGRAMRESPONSE']._serialized_end=932
+  _globals['_PROGRAMSERVICE']._serialized_start=935
+  _globals['_PROGRAMSERVICE']._serialized_end=1215
 # @@protoc_insertion_point(module_scope)

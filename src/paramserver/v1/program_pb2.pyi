@@ -7,18 +7,20 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class OpenProgramRequest(_message.Message):
-    __slots__ = ("name", "job_json", "user", "finished_ok", "held_job_ids")
+    __slots__ = ("name", "job_json", "user", "finished_ok", "held_job_ids", "sets_reduce")
     NAME_FIELD_NUMBER: _ClassVar[int]
     JOB_JSON_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     FINISHED_OK_FIELD_NUMBER: _ClassVar[int]
     HELD_JOB_IDS_FIELD_NUMBER: _ClassVar[int]
+    SETS_REDUCE_FIELD_NUMBER: _ClassVar[int]
     name: str
     job_json: str
     user: str
     finished_ok: bool
     held_job_ids: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., job_json: _Optional[str] = ..., user: _Optional[str] = ..., finished_ok: bool = ..., held_job_ids: _Optional[_Iterable[str]] = ...) -> None: ...
+    sets_reduce: bool
+    def __init__(self, name: _Optional[str] = ..., job_json: _Optional[str] = ..., user: _Optional[str] = ..., finished_ok: bool = ..., held_job_ids: _Optional[_Iterable[str]] = ..., sets_reduce: bool = ...) -> None: ...
 
 class OpenProgramResponse(_message.Message):
     __slots__ = ("job_id", "job_json")

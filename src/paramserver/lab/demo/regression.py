@@ -32,7 +32,7 @@ _SYNC_SETTINGS = STEPS, {"learning_rate": LEARNING_RATE}
 #: In the other modes each shard pulls θ towards its own solution, and these solutions are up to 0.04 apart. A learning
 #: rate that decays to zero makes θ converge to their mean. Smaller rates average over more updates, but forget the
 #: initial θ more slowly.
-_ASYNC_SETTINGS = 800, {"learning_rate": 0.04, "schedule": "cosine"}
+_ASYNC_SETTINGS = 800, {"learning_rate": 0.16, "schedule": "cosine"}
 
 
 class DemoResult(NamedTuple):

@@ -59,11 +59,9 @@ def show_demo(workers: int) -> None:
         cluster.wait_for_workers(client)
         for number, (mode, text) in enumerate(_modes(slow).items(), 1):
             console.print(f"\n[bold]{number}. {text}")
-            # Outside sync, divide the rate by the number of workers, because each gradient is a separate update.
-            rate = LEARNING_RATE if mode == "sync" else LEARNING_RATE / workers
             pace = {"seconds": STEP_S, "slow_worker": workers - 1, "slow_seconds": SLOW_STEP_S}
-            # Even a fast worker cannot finish its steps before the time is up.
-            job = _job(workers, mode, rate, round(MODE_DURATION_S / STEP_S) + 1, MODE_DURATION_S, **pace)
+            # The time limit ends the job so long before its last step that nobody waits in async.
+            job = _job(workers, mode, STEPS, MODE_DURATION_S, **pace)
             shown, view, _ = _train(console, cluster, client, job)
             waited = mean(row.waiting_share for row in shown.rows if row.worker.name != slow)
             loss = "–" if view.loss is None else f"{view.loss:.4f}"
@@ -74,7 +72,7 @@ def show_demo(workers: int) -> None:
             f"\n[bold]4. A crash: {victim} is killed during training (kill -9). The server then deals out the shards "
             "again. The mode is sync, no worker is slow, and the steps are much shorter."
         )
-        job = _job(workers, "sync", LEARNING_RATE, STEPS, 0.0, seconds=_SHORT_STEP_S)
+        job = _job(workers, "sync", STEPS, 0.0, seconds=_SHORT_STEP_S)
         _, _, history = _train(console, cluster, client, job, victim)
         theta, _ = client.pull()
     console.print("\n[bold]The result after a worker was killed, compared with the exact solution")
@@ -157,13 +155,13 @@ def _picture(view: View) -> Group:
     return Group(workers_table(view), f"{pushes} pushes in {seconds:.1f} s: {pushes / (seconds or 1):.1f} per second")
 
 
-def _job(workers: int, mode: str, rate: float, steps: int, max_seconds: float, **pace: float) -> Job:
+def _job(workers: int, mode: str, steps: int, max_seconds: float, **pace: float) -> Job:
     """Return a linear regression with one shard for each worker. A worker uses its whole shard in every step."""
     return demo_job(
         task={"use": paced.USE, "options": pace},
         data={"shards": workers},
         train={"mode": mode, "steps": steps, "staleness": STALENESS},
-        optimizer={"learning_rate": rate},
+        optimizer={"learning_rate": LEARNING_RATE},
         stop={"max_seconds": max_seconds},
         # Otherwise the server would move the slow worker's shard, and sync would not show any waiting.
         server={"balance": "processes"},

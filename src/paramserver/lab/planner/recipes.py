@@ -25,17 +25,11 @@ def with_changes(job: Job, changes: Changes) -> Job:
 
 
 def async_changes(job: Job) -> Changes:
-    """Return changes that make a job asynchronous; {} if it is not synchronous, or must stay synchronous.
-
-    Each shard then updates the parameters separately, so with n shards the learning rate is divided by n. The sparse
-    models divide their changes themselves.
-    """
+    """Return changes that make a job asynchronous; {} if it is not synchronous, or must stay synchronous."""
     train = job.train
     if train.mode != "sync" or job.optimizer.uses_line_search or train.is_robust or job.data.shards == 1:
         return {}
-    if train.reduce == "sum" or job.online is not None:
-        return {"train.mode": "async"}
-    return {"train.mode": "async", **_with_rate(job, 1 / job.data.shards)}
+    return {"train.mode": "async"}
 
 
 def twice_the_batch(job: Job) -> Changes:

@@ -31,8 +31,8 @@ from paramserver.tabular.recipes import DENSE_MODELS
 from paramserver.tabular.solvers import BATCH_SIZE, positive_or_zero
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.keywords import Sections
-from paramserver.wire.job.optimizer_section import OPTIMIZERS, OptimizerSection, fill_in_optimizer, record_of
-from paramserver.wire.job.schema import LENGTH_KEYS, DataSection, Job, TrainSection
+from paramserver.wire.job.optimizer_section import OPTIMIZERS, OptimizerSection, fill_in_optimizer
+from paramserver.wire.job.schema import DataSection, Job
 from paramserver.wire.job.section import is_custom
 
 log = logging.getLogger(__name__)
@@ -104,8 +104,6 @@ def fill_in(sections: Sections, model: Any, profile: DataProfile, access: Access
     use = model if isinstance(model, str) and model in BUILT_IN else "own"
     data = sections["data"]
     optimizer = sections.setdefault("optimizer", {})
-    has_own_length = any(sections.get("train", {}).get(key) is not None for key in (*LENGTH_KEYS, "min_steps"))
-    has_own_rate = "learning_rate" in optimizer
     data.setdefault("batch_of", DataSection.default_of("batch_of"))
     use, earlier = solvers.choose_problem(sections, use, access.base, profile, earlier)
     cause = solvers.choose_method(sections, use, earlier)
@@ -126,8 +124,6 @@ def fill_in(sections: Sections, model: Any, profile: DataProfile, access: Access
     if chooses_rate:
         step_sizes.adapt_rate(sections, use, profile)
     _add_averages(optimizer, getattr(custom, "averaged", ()))
-    if not has_own_rate:
-        _choose_weighting(sections, has_own_length)
     return solvers.describe_method(sections, use, cause) if cause else ""
 
 
@@ -136,7 +132,6 @@ def fill_in_for_all_modes(sections: Sections, **arguments: Any) -> str:
     train = sections.setdefault("train", {})
     mode = train.get("mode", "sync")
     train["mode"] = "async"
-    train.setdefault("weighted", False)
     fill_in(sections, **arguments)
     train["mode"] = mode
     return ""
@@ -182,28 +177,6 @@ def _choose_optimizer(sections: Sections, use: str, custom: Any) -> None:
         fill_in_optimizer(optimizer, "clicks")
     else:
         fill_in_optimizer(optimizer, "own" if use not in BUILT_IN else "network" if use == "mlp" else "linear")
-
-
-def _choose_weighting(sections: Sections, has_own_length: bool) -> None:
-    """Weight the gradients of sites in `async` where that is known to be safe, and lower a weighted job's rate.
-
-    Call this only if the learning rate is a default.
-    """
-    train = sections.get("train", {})
-    optimizer = sections["optimizer"]
-    exponent = record_of(optimizer["name"]).weighted_exponent
-    if exponent is None or train.get("mode") != "async":
-        return
-    if positive_or_zero(sections["data"].get("sites")) > 1 and not has_own_length:
-        # An invalid section is reported when the job is created.
-        with suppress(ValidationError):
-            section = OptimizerSection.model_validate(optimizer)
-            has_own_rates = any(group.learning_rate for group in section.groups)
-            if not (has_own_rates or TrainSection(**train).why_not_weighted(section)):
-                train.setdefault("weighted", True)
-    if train.get("weighted") is True and (shards := positive_or_zero(sections["data"]["shards"])):
-        rate = optimizer.get("learning_rate", OptimizerSection.default_of("learning_rate"))
-        optimizer["learning_rate"] = rate / shards**exponent
 
 
 def _add_averages(optimizer: dict[str, Any], names: Collection[str]) -> None:

@@ -58,11 +58,12 @@ class Consistency(Protocol):
 class OptimizerStep(NamedTuple):
     """What an optimizer knows of an update."""
 
-    #: Counts the updates from 1.
+    #: Counts the steps from 1. Outside `sync`, `update` is called for each push of a step, with the same θ and state
+    #: and the gradients so far. Only the last call changes the state.
     number: int
     #: The current rate according to the job's schedule.
     learning_rate: float
-    #: How many updates there were since the θ at which the gradient was computed. In mode `sync`, this is 0.
+    #: How many whole steps the oldest gradient has missed since its θ was pulled. In mode `sync`, this is 0.
     delay: int
     #: The range of each tensor in the flat vectors, for optimizers that treat each layer separately.
     tensors: tuple[slice, ...] = (slice(None),)

@@ -60,18 +60,13 @@ class OptimizerRecord(NamedTuple):
     linear_options: Mapping[str, float] = {}
     #: Other defaults of options in optax, which `paramserver.jax` follows.
     optax_options: Mapping[str, float] = {}
-    #: With `train.weighted`, the default rate is divided by this power of the number of shards, because a slow shard's
-    #: large updates can diverge at the usual rate. None if no suitable rate is known.
-    weighted_exponent: float | None = None
     #: Whether its state holds terms of all steps at one learning rate, which therefore cannot change.
     has_fixed_rate: bool = False
 
 
 #: The built-in optimizers. The defaults of their options are those of PyTorch, except for Adagrad's epsilon.
 OPTIMIZERS = {
-    "sgd": OptimizerRecord(
-        {"momentum": 0.0, "nesterov": False, "weight_decay": 0.0}, Rates(0.1, 0.1, 0.1, 0.1), weighted_exponent=1.0
-    ),
+    "sgd": OptimizerRecord({"momentum": 0.0, "nesterov": False, "weight_decay": 0.0}, Rates(0.1, 0.1, 0.1, 0.1)),
     "adam": OptimizerRecord(
         {"beta1": 0.9, "beta2": 0.999, "epsilon": 1e-8, "weight_decay": 0.0}, Rates(0.001, 0.01, 0.003, 0.01)
     ),
@@ -86,7 +81,6 @@ OPTIMIZERS = {
         # Without an initial accumulator, the first steps would be too large at the rate of a linear model.
         linear_options={"initial_accumulator": 1.0},
         optax_options={"initial_accumulator": 0.1, "epsilon": 1e-7, "epsilon_in_sqrt": True},
-        weighted_exponent=0.5,
     ),
     "rmsprop": OptimizerRecord(
         {"rho": 0.99, "epsilon": 1e-8, "epsilon_in_sqrt": False, "momentum": 0.0, "weight_decay": 0.0},

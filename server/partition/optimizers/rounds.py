@@ -1,0 +1,130 @@
+"""Outside `sync`, every push changes θ at once, as one of the N parts of a step.
+
+A *round* is N consecutive pushes, whichever shards they come from. N is the number of shards. On each push:
+
+    total ← total + gradient
+    θ ← step(base, a copy of the state, total / N)
+
+`base` is θ at the beginning of the round, and `step` is the optimizer's ordinary update. Only the last push keeps the
+new state. So θ is always what the step of `sync` would give if the missing gradients were zero, and the learning rate,
+the momentum and the schedule mean the same in every mode. `embeddings.round_rows` does this for the rows of tables.
+
+Warning: a gradient is still about one step old when it arrives. A rate that is barely stable in `sync` can diverge.
+"""
+
+from __future__ import annotations
+
+from collections import namedtuple
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.server.engine.events import GradientHeader
+from paramserver.server.partition.optimizers.optimizer import Array, Optimizer, Part, State, StepInfo
+from paramserver.snapshots.parameters import ROUND_ARRAYS, Round
+from paramserver.wire.job.rounds import adds_pushes, is_linear
+from paramserver.wire.job.schema import Job
+
+
+def next_part(job: Job, before: Round, version: int, header: GradientHeader, weight: float, has_tables: bool) -> Part:
+    """Return how the push that makes `version` counts. For `weight`, see `weighting`.
+
+    The pushes of a mean count by their examples, as in `sync`. Those that are still missing count as average ones.
+    """
+    size = before.size
+    arrived = 1 + (version - 1) % size
+    if arrived == 1:
+        before = Round(size)
+    delay = version - 1 - header.version
+    weight *= staleness_factor(job, delay, size)
+    examples = 0.0
+    if adds_pushes(job, has_tables):
+        scale = earlier_scale = 1.0
+    elif job.train.weighted:
+        # These weights include the shards' shares of the examples.
+        scale = earlier_scale = 1 / size
+    else:
+        weight *= header.weight
+        examples = before.examples + header.weight
+        scale = arrived / (examples or 1.0) / size
+        earlier_scale = (arrived - 1) / before.examples / size if before.examples else scale
+    after = Round(size, examples, max(before.delay, delay // size))
+    return Part(version, after, weight, scale, earlier_scale, is_empty=not header.samples)
+
+
+def staleness_factor(job: Job, delay: int, round_size: int) -> float:
+    """Return the factor of `staleness_scaling`. A gradient counts in full if it has missed less than a round.
+
+    Source: Zhang et al., "Staleness-aware Async-SGD for Distributed Deep Learning", 2015, who divide by the delay.
+    """
+    return min(1.0, round_size / (1 + delay)) if job.train.staleness_scaling else 1.0
+
+
+def in_rounds(optimizer: Optimizer, job: Job, round_size: int) -> Optimizer:
+    """Return an optimizer whose updates are the parts of a step of this one. Its state has the `ROUND_ARRAYS` too."""
+    if round_size == 1:
+        return optimizer
+    inner_state: Any = type(optimizer.init(0, job.train.dtype))
+    count = len(inner_state._fields)
+    # The stop rule needs the norm of the total.
+    keeps_total = not is_linear(job) or job.stop.tolerance > 0
+    own_fields = ROUND_ARRAYS if keeps_total else ROUND_ARRAYS[:1]
+    whole_state: Any = namedtuple("state", inner_state._fields + own_fields)  # type: ignore[misc]
+
+    def init(size: int, dtype: npt.DTypeLike) -> State:
+        return whole_state(*optimizer.init(size, dtype), *(np.full(size, 0, dtype) for _ in own_fields))
+
+    def update(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
+        part = step.part
+        assert part is not None
+        if part.is_first:
+            np.copyto(state.round_base, theta)
+            np.multiply(gradient, part.weight, out=state.round_total)
+        else:
+            np.copyto(theta, state.round_base)
+            if part.weight != 1.0:
+                gradient *= part.weight
+            np.add(state.round_total, gradient, out=state.round_total)
+        np.multiply(state.round_total, part.scale, out=gradient)
+        arrays = state[:count]
+        if not part.is_last:
+            arrays = [_copied(array, row) for array, row in zip(arrays, scratch[optimizer.scratch_rows :], strict=True)]
+        optimizer.update(theta, gradient, inner_state(*arrays), step._replace(delay=part.round.delay), scratch)
+
+    def update_linearly(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
+        """Add this push's share of the step to those that θ has already. That is as cheap as a plain update."""
+        part = step.part
+        assert part is not None
+        if part.is_first:
+            np.copyto(state.round_base, theta)
+        elif part.scale != part.earlier_scale:
+            theta -= state.round_base
+            theta *= part.scale / part.earlier_scale
+            theta += state.round_base
+        share = step._replace(learning_rate=step.learning_rate * part.weight * part.scale)
+        optimizer.update(theta, gradient, inner_state(), share, scratch)
+
+    return Optimizer(
+        init,
+        update if keeps_total else update_linearly,
+        optimizer.scratch_rows + count,
+        is_compiled=optimizer.is_compiled,
+        needs_whole_gradient=optimizer.needs_whole_gradient,
+    )
+
+
+def total_with(gradient: Array, state: State, part: Part) -> Array:
+    """Return the total that the round will have with this gradient, as a new vector."""
+    total = gradient * part.weight
+    if not part.is_first:
+        total += state.round_total
+    return total
+
+
+def _copied(array: Array, buffer: Array) -> Array:
+    """Return a copy of an array, in the buffer if it fits. A user's optimizer gets more than a block."""
+    if array.size > buffer.size:
+        return array.copy()
+    np.copyto(buffer[: array.size], array)
+    return buffer[: array.size]
