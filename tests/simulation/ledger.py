@@ -60,6 +60,9 @@ class Shape:
         #: The number of updates of a job whose shards share its steps; otherwise 0.
         self.updates = job.train.updates or job.train.weighted * (job.train.steps or 0) * self.shards
         self.momentum = job.optimizer.momentum
+        #: The number of updates that make one step. Plain SGD needs no rounds outside sync, because the jobs add up.
+        is_plain = not (self.momentum or job.optimizer.clip_norm)
+        self.round_size = 1 if job.train.mode == "sync" or is_plain else self.shards
         self.parts = job.server.servers
         self.has_rows = bool(options.get("rows"))
         #: The most rows that one server may keep; 0 for no limit.
@@ -77,7 +80,7 @@ class Shape:
         )
         self.layout = Layout(whole, "float64")
         # The oracle follows steps without data only with `updates`, or in rounds without backups, as with momentum.
-        allows_gaps = self.momentum > 0 or (self.updates and not job.train.weighted)
+        allows_gaps = self.momentum > 0 if job.train.mode == "sync" else self.updates and not job.train.weighted
         self._has_gaps = job.program is not None and allows_gaps and self.shards > 1
 
     def has_data(self, shard: int, step: int) -> bool:

@@ -15,7 +15,7 @@ from paramserver.snapshots.parameters import Parameters
 from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.tensors.layout import Array
 from tests.simulation.ledger import Shape, header, reference, validation_loss
-from tests.simulation.table import Rows
+from tests.simulation.table import Rows, Update
 from tests.support.oracles.tree_order import tree_sum
 
 
@@ -83,6 +83,13 @@ class State(NamedTuple):
     rows: Rows
 
 
+class OpenRound(NamedTuple):
+    """The updates of a round so far, and the weighted sum of their gradients. In sync, a round is one update."""
+
+    updates: tuple[Update, ...]
+    total: Array
+
+
 class Part:
     """One server's part of θ, with its history."""
 
@@ -92,6 +99,7 @@ class Part:
         self.thetas: list[Array] = [first]
         self.velocities: list[Array] = [np.zeros_like(first)]
         self.rows = [Rows()]
+        self.rounds = [OpenRound((), np.zeros_like(first))]
         self.clocks: list[tuple[int, ...]] = [(0,) * shards]
         self.origins = [Origin(0, 0)]
         #: The shards whose gradients each version includes.
@@ -102,9 +110,9 @@ class Part:
         self.known_rows = {first.tobytes(): [Rows()]}
 
     def append(
-        self, theta: Array, velocity: Array, rows: Rows, clocks: tuple[int, ...], origin: Origin, shards: set[int]
+        self, theta: Array, velocity: Array, rows: Rows, clocks: tuple[int, ...], origin: Origin, latest: OpenRound
     ) -> None:
-        """Advance to the next version, with gradients of these shards."""
+        """Advance to the next version, which the last update of this round has made."""
         self.forget_after(self.version)
         self.version += 1
         self.thetas.append(theta)
@@ -112,14 +120,16 @@ class Part:
         self.rows.append(rows)
         self.clocks.append(clocks)
         self.origins.append(origin)
-        self.contributors.append(self.contributors[-1] | shards)
+        self.rounds.append(latest)
+        self.contributors.append(self.contributors[-1] | {shard for shard, _ in latest.updates[-1].named})
         version, origins = self.known.get(theta.tobytes(), (self.version, set()))
         self.known[theta.tobytes()] = self.version, {origin} if version != self.version else origins | {origin}
         self.known_rows.setdefault(theta.tobytes(), []).append(rows)
 
     def forget_after(self, version: int) -> None:
         """Discard the later versions, which can no longer be restored."""
-        for column in (self.thetas, self.velocities, self.rows, self.clocks, self.origins, self.contributors):
+        columns = self.thetas, self.velocities, self.rows, self.rounds, self.clocks, self.origins, self.contributors
+        for column in columns:
             del column[version + 1 :]
 
 
@@ -346,9 +356,13 @@ class Oracle:
         part = self.parts[number]
         if version >= len(part.thetas) or state.theta.tobytes() != part.thetas[version].tobytes():
             return f"a θ that version {version} never had"
-        velocities = [*state.optimizer_state.values()]
-        if self.shape.momentum and not np.array_equal(velocities, [part.velocities[version]]):
+        arrays = state.optimizer_state
+        if self.shape.momentum and not np.array_equal(arrays["velocity"], part.velocities[version]):
             return f"a velocity that version {version} never had"
+        if arrived := version % self.shape.round_size:
+            expected = part.thetas[version - arrived], part.rounds[version].total
+            if not np.array_equal([arrays["round_base"], arrays["round_total"]], expected):
+                return f"an open round that version {version} never had"
         if state.rows != part.rows[version]:
             return f"the table {state.rows}, but version {version} has {part.rows[version]}"
         return ""
@@ -407,15 +421,16 @@ class Oracle:
                 raise self._broken(f"{len(named)} gradients were applied together")
             moved = {named[0][0]}
             ahead = named[0][1] - min(clocks)
-            if train.mode == "ssp" and ahead > train.staleness:
-                raise self._broken(f"shard {named[0][0]} is {ahead} steps ahead, allowed are {train.staleness}")
+            lead = max(train.staleness, (self.shape.steps - min(clocks)) // 10 * (train.mode == "async"))
+            if not self.shape.updates and ahead > lead:
+                raise self._broken(f"shard {named[0][0]} is {ahead} steps ahead, allowed are {lead}")
         after = state.theta.copy()
-        told, velocity = self._check_sum(number, version, named, before, after, train)
+        told, velocity, latest = self._check_sum(number, version, named, before, after, train)
         self._check_decision(number, Origin(self.starts, version), gradients, told)
         moved_on = tuple(clock + (s in moved) for s, clock in enumerate(clocks))
-        weight = self._weight(part, named[0][0], version, train)
-        rows = part.rows[part.version].after(self.shape, number, version, named, weight)
-        part.append(after, velocity, rows, moved_on, Origin(self.starts, version), {shard for shard, _ in named})
+        began_at = version - len(latest.updates)
+        rows = part.rows[began_at].after(self.shape, number, began_at + 1, latest.updates)
+        part.append(after, velocity, rows, moved_on, Origin(self.starts, version), latest)
         if wrong := self._difference(number, version, state):
             raise self._broken(f"part {number} was updated to {wrong}")
         if self.undisturbed:
@@ -444,15 +459,17 @@ class Oracle:
         before: Array,
         after: Array,
         train: TrainSection,
-    ) -> tuple[Provenance, Array]:
+    ) -> tuple[Provenance, Array, OpenRound]:
         """Compare a part with the sum of the gradients that its ledger records.
 
-        Returns that record, and the velocity after the update.
+        Returns that record, and the velocity and the round after the update.
         """
         shape, part = self.shape, self.parts[number]
         velocity_before = part.velocities[part.version]
         weight = self._weight(part, named[0][0], version, train)
-        told = shape.views(self._unmoved(before, after, velocity_before, weight))
+        arrived = part.version % shape.round_size
+        # The first update of a round has moved θ by the velocity already.
+        told = shape.views(self._unmoved(before, after, velocity_before * (not arrived), weight))
         gradients: list[Array | None] = [None] * shape.shards
         found = Provenance([], [])
         for shard, step in sorted(named):
@@ -476,11 +493,14 @@ class Oracle:
             found.by.append(by)
             found.at.append(at)
             gradients[shard] = header(shape, part.thetas[at] if pulled is None else pulled, at, shard, step, by)
-        gradient = tree_sum(gradients) * weight
-        velocity = velocity_before * shape.momentum + gradient if shape.momentum else gradient
-        if (before - velocity).tobytes() != after.tobytes():
+        latest = OpenRound((Update(named, weight),), tree_sum(gradients) * weight)
+        if arrived:
+            earlier = part.rounds[part.version]
+            latest = OpenRound(earlier.updates + latest.updates, earlier.total + latest.total)
+        velocity = velocity_before * shape.momentum + latest.total if shape.momentum else latest.total
+        if (part.thetas[part.version - arrived] - velocity).tobytes() != after.tobytes():
             raise self._broken(f"version {version} is not version {version - 1} and the sum of {list(named)}")
-        return found, velocity
+        return found, velocity if len(latest.updates) == shape.round_size else velocity_before, latest
 
     def _check_decision(
         self, number: int, origin: Origin, gradients: Sequence[GradientHeader], told: Provenance

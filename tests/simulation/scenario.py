@@ -196,7 +196,9 @@ def draw_job(rng: Random, focus: Focus, sites: int, number: int, durability: str
     if mode == "backup_workers":
         train |= {"mode": "sync", "backup_workers": (sites or shards) - rng.randint(1, sites or shards)}
     if mode in ("ssp", "async"):
-        train |= {"staleness": rng.choice((0, 1, 3)), "max_delay": rng.choice((0, 0, 1, 3))}
+        # These jobs are so short that `staleness` alone decides the lead in async.
+        staleness = rng.choice((0, 1, 3) if mode == "ssp" or focus.weighted else (0, 3, 9))
+        train |= {"staleness": staleness, "max_delay": rng.choice((0, 0, 1, 3))}
     is_weighted = mode == "async" and bool(focus.weighted)
     if is_weighted:
         train |= {"weighted": True, "max_delay": 0}
@@ -208,6 +210,8 @@ def draw_job(rng: Random, focus: Focus, sites: int, number: int, durability: str
     # Tables allow neither.
     has_rows = rng.random() < focus.has_rows and durability != "log" and not train["refuse_norm"]
     is_divided = validates and not sites and rng.random() < focus.divides
+    # Outside sync, other settings decide this, so that the seeds of the mutations keep their scenarios.
+    other_momentum = focus.momenta[(steps + shards) % len(focus.momenta)] * (mode != "backup_workers" and shards > 1)
     return Job.from_dict(
         {
             "task": {
@@ -225,7 +229,7 @@ def draw_job(rng: Random, focus: Focus, sites: int, number: int, durability: str
             "optimizer": {
                 "name": "sgd",
                 "learning_rate": 1.0,
-                "momentum": rng.choice(focus.momenta) if mode == "sync" else 0.0,
+                "momentum": rng.choice(focus.momenta) if mode == "sync" else other_momentum,
                 "clip_norm": clip_norm,
             },
             "server": {

@@ -24,6 +24,13 @@ class Row(NamedTuple):
     touched: int = 0
 
 
+class Update(NamedTuple):
+    """The (shard, step) of an update's gradients, and their weight."""
+
+    named: Sequence[tuple[int, int]]
+    weight: float
+
+
 class Rows(NamedTuple):
     """The table at one version."""
 
@@ -79,13 +86,18 @@ class Rows(NamedTuple):
         """Return the rows as a reader of θ gets them."""
         return {key: row._replace(velocity=0.0) for key, row in self.by_key.items()}
 
-    def after(self, shape: Shape, part: int, version: int, named: Sequence[tuple[int, int]], weight: float) -> Rows:
-        """Return the rows of a part after an update with the gradients of these (shard, step)."""
+    def after(self, shape: Shape, part: int, first_version: int, updates: Sequence[Update]) -> Rows:
+        """Return the rows of a part after the updates of a round so far, of which the first made `first_version`."""
+        is_complete = len(updates) == shape.round_size
         gradients: dict[int, float] = {}
-        for shard, step in named:
-            if shape.has_rows and shape.has_data(shard, step):
-                gradients.setdefault(key_of(shape, shard, max(step - 1, 0)), 0.0)
-                gradients[key_of(shape, shard, step)] = -weight
+        touched: dict[int, int] = {}
+        for version, (named, weight) in enumerate(updates, first_version):
+            for shard, step in named:
+                if shape.has_rows and shape.has_data(shard, step):
+                    previous, key = key_of(shape, shard, max(step - 1, 0)), key_of(shape, shard, step)
+                    gradients.setdefault(previous, 0.0)
+                    gradients[key] = -weight
+                    touched[previous] = touched[key] = first_version + len(updates) - 1 if is_complete else version
         if not gradients:
             return self
         rows = dict(self.by_key)
@@ -93,8 +105,9 @@ class Rows(NamedTuple):
             if owner == part:
                 row = rows.get(key, Row())
                 velocity = row.velocity * shape.momentum + gradients[key]
-                rows[key] = Row(row.value - velocity, velocity * bool(shape.momentum), version * bool(shape.max_rows))
-        if not 0 < shape.max_rows < len(rows):
+                kept = velocity * bool(shape.momentum) if is_complete else row.velocity
+                rows[key] = Row(row.value - velocity, kept, touched[key] * bool(shape.max_rows))
+        if not (is_complete and 0 < shape.max_rows < len(rows)):
             return Rows(rows, self.evicted)
         # A full table drops an eighth of its rows. It prefers the oldest, the least changed, and the lowest keys.
         ranked = sorted(rows, key=lambda key: (rows[key].touched, abs(rows[key].value), key), reverse=True)

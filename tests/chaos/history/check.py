@@ -85,9 +85,11 @@ def _check_blocks(scenario: Scenario, event: Event, pushes: Mapping[int, Event],
                 yield f"foreign: nobody pushed the value for rank {rank}, step {step} in block {number}"
         if (np.diff((ids != 0).astype(int)) > 0).any():
             yield f"gap: block {number} lacks a step, but has a later one"
-        # After k updates, a gradient of 1 has moved θ by 1 + momentum + … + momentum^(k − 1).
+        # After k steps, a gradient of 1 has moved θ by 1 + momentum + … + momentum^(k − 1).
         weights = np.sort(np.array(block["weights"])[ids != 0])
-        ages = 1 + np.arange(weights.size) // (RANKS if scenario.mode == "sync" else 1)
+        # Outside sync, the last step may still lack some of its pushes.
+        missing = 0 if scenario.mode == "sync" else -weights.size % RANKS
+        ages = 1 + (np.arange(weights.size) + missing) // RANKS
         if not _is_close(weights, (1 - scenario.momentum**ages) / (1 - scenario.momentum)):
             yield f"weights: block {number} has a repeated push, or the optimizer's state is wrong"
         if not _is_close(block["padding"], weights.sum()):
@@ -111,7 +113,7 @@ def _check_single_version(event: Event) -> Iterator[str]:
 def _check_staleness(scenario: Scenario, push: Event) -> Iterator[str]:
     """A push that counts was computed on a θ that its mode allows."""
     step = push["step"]
-    lowest = {"sync": step, "ssp": step - STALENESS, "async": 0}[scenario.mode]
+    lowest = {"sync": step, "ssp": step - STALENESS, "async": step - ASYNC_LEAD}[scenario.mode]
     parts = [_steps(block) for block in push["blocks"]]
     if "table" in push:
         parts.append(np.count_nonzero(push["table"]["ids"], axis=1))

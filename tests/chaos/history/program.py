@@ -154,8 +154,8 @@ class Program(logging.Handler):
             repeat=scenario.repeat,
             mode=scenario.mode,
             staleness=STALENESS if scenario.mode == "ssp" else None,
-            # In sync, this turns the mean of the gradients into their sum.
-            learning_rate=RANKS if scenario.mode == "sync" else 1,
+            # This turns the mean of the gradients into their sum.
+            learning_rate=RANKS,
             momentum=scenario.momentum,
             durability=scenario.durability,
             snapshot_every_s=0.25,
