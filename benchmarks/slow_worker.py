@@ -1,7 +1,7 @@
 """Compares `async` with `sync` if one of four workers is four times slower: `python -m benchmarks.slow_worker`.
 
 Real processes train a softmax regression on the digits with SGD, and sleep in every step. Both modes compute the same
-number of gradients, and `async` has the learning rate of `sync` divided by the shards. This module computes each loss
+number of gradients, at the same learning rate. This module computes each loss
 itself, on all rows, at the θ that the server returns. For the picture in the README, it also reads θ while a program
 trains. Takes about eight minutes.
 """
@@ -38,7 +38,7 @@ PAGE, PICTURE = ROOT / "docs/performance.md", ROOT / "docs/slow-worker.svg"
 SLOWNESS = (1, 1, 1, 4)
 #: Tells a job's worker its slowness.
 SLOWNESS_VARIABLE = "BENCHMARK_SLOWNESS"
-#: The learning rate of `sync`, and the rows of a gradient.
+#: The learning rate, and the rows of a gradient.
 RATE, BATCH = 0.5, 32
 PROGRAM_STEPS, PROGRAM_SLEEP_S = 200, 0.02
 JOB_SHARDS, JOB_STEPS, JOB_SLEEP_S = 16, 100, 0.015
@@ -117,7 +117,7 @@ def run_program(address: str, seed: int, mode: str, is_sorted: bool) -> Run:
     workers = len(SLOWNESS)
     settings: dict[str, Any] = {"steps": PROGRAM_STEPS, "learning_rate": RATE}
     if mode == "async":
-        settings = {"updates": PROGRAM_STEPS * workers, "learning_rate": RATE / workers, "weighted": is_sorted}
+        settings = {"updates": PROGRAM_STEPS * workers, "learning_rate": RATE, "weighted": is_sorted}
     context = multiprocessing.get_context("spawn")
     with context.Manager() as manager, ProcessPoolExecutor(workers, context) as pool, ps.Client(address) as client:
         start = manager.Barrier(workers + 1)
@@ -141,7 +141,7 @@ def run_job(address: str, seed: int, mode: str) -> Run:
             "task": {"use": "benchmarks.slow_worker:SlowSoftmax"},
             "data": {"source": "benchmarks.slow_worker:digits", "shards": JOB_SHARDS, "batch_size": BATCH * JOB_SHARDS},
             "train": {"mode": mode, "steps": JOB_STEPS, "seed": seed, "dtype": "float64"},
-            "optimizer": {"name": "sgd", "learning_rate": RATE / (JOB_SHARDS if mode == "async" else 1)},
+            "optimizer": {"name": "sgd", "learning_rate": RATE},
         }
     )
     with ExitStack() as stack, ps.Client(address) as client:

@@ -6,6 +6,7 @@ For PyTorch, each row of the table is a parameter, which has a gradient only if 
 from __future__ import annotations
 
 import math
+from copy import deepcopy
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -69,22 +70,30 @@ def expected_theta(program: Program) -> Theta:
     parameters = {name: [*map(torch.from_numpy, values if name == "t" else [values])] for name, values in theta.items()}
     optimizer = _make_optimizer(settings, parameters)
     shares = [group["lr"] / settings["learning_rate"] for group in optimizer.param_groups]
-    ranks = range(program.workers)
-    ranks_by_update = [ranks] if program.is_sync else [[rank] for rank in ranks]
-    updates = 0
     for step in range(STEPS):
         for group, share in zip(optimizer.param_groups, shares, strict=True):
             group["lr"] = share * _scheduled_rate(settings, step)
-        for contributors in ranks_by_update:
-            pushes = [push for rank in contributors if (push := program.compute(theta, step, rank))]
-            if not pushes:
+        if program.has_table and settings["optimizer"] in ("adam", "adamw"):
+            _share_update_count(optimizer, parameters["t"], step)
+        base, state = deepcopy((theta, optimizer.state_dict()))
+        pushes = []
+        for rank in range(program.workers):
+            push = program.compute(theta, step, rank)
+            pushes += [push] if push else []
+            is_last = rank == program.workers - 1
+            if program.is_sync and not is_last:
                 continue
+            # Outside sync, each push takes the whole step again, with the gradients so far.
+            before = deepcopy(theta)
+            for name, values in theta.items():
+                values[:] = base[name]
+            optimizer.load_state_dict(deepcopy(state))
             optimizer.zero_grad()
-            _set_gradients(settings, parameters, pushes)
-            if program.has_table and settings["optimizer"] in ("adam", "adamw"):
-                _share_update_count(optimizer, parameters["t"], updates)
+            _set_gradients(settings, parameters, pushes, share_of_ranks=(rank + 1) / program.workers)
             optimizer.step()
-            updates += 1
+            if program.has_table and not is_last:
+                others = np.setdiff1d(np.arange(len(theta["t"])), push.rows if push else [])
+                theta["t"][others] = before["t"][others]
     return theta
 
 
@@ -121,12 +130,12 @@ def _scheduled_rate(settings: dict[str, Any], step: int) -> float:
     return peak
 
 
-def _set_gradients(settings: dict[str, Any], parameters: Parameters, pushes: list[Push]) -> None:
+def _set_gradients(settings: dict[str, Any], parameters: Parameters, pushes: list[Push], share_of_ranks: float) -> None:
     if settings.get("aggregate") == "median":
         for name, [tensor] in parameters.items():
             tensor.grad = torch.tensor(np.median([push.gradient[name] for push in pushes], axis=0))
     else:
-        divisor = 1 if settings.get("reduce") == "sum" else sum(push.samples for push in pushes)
+        divisor = 1 if settings.get("reduce") == "sum" else sum(push.samples for push in pushes) / share_of_ranks
         for push in pushes:
             _add_gradient(parameters, push, push.samples / divisor)
     if "clip_norm" in settings:

@@ -40,7 +40,7 @@ def check_reduce_is_clear(job: Job) -> None:
     """
     assert job.program is not None
     section = job.optimizer
-    if round_size(job) == 1 or section.schedule != "constant" or section.warmup_steps:
+    if job.train.reduce == "sum" or round_size(job) == 1 or section.schedule != "constant" or section.warmup_steps:
         return
     for group in section.groups_of([*job.program.tensors, *job.program.tables]).values():
         rate = (group and group.learning_rate) or section.learning_rate
