@@ -10,52 +10,17 @@ import argparse
 import multiprocessing
 import os
 import statistics
-import time
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
-from threading import Barrier
-
-import torch
-from torch.utils.data import DataLoader, TensorDataset
 
 import paramserver as ps
 import paramserver.torch
 from benchmarks.modes.problems import problems
+from benchmarks.modes.rank import train
 from benchmarks.page import ROOT, count, environment, table, write_between
 
 PAGE = ROOT / "docs/performance.md"
-
-#: How many times as long as the fastest rank the slowest one takes.
-SLOWNESS = 4
-#: The fastest rank's step takes this long for each rank of the job, so that two cores suffice.
-STEP_S_PER_RANK = 0.002
-
-
-def train(
-    address: str, movielens: Path, title: str, mode: str, seed: int, workers: int, start: Barrier, rank: int
-) -> float:
-    """Run one rank's loop, and return the held-out score of the result."""
-    problem = problems(movielens)[title]
-    torch.manual_seed(seed)
-    model = problem.model()
-    loader = DataLoader(TensorDataset(*problem.training), problem.batch, shuffle=True)
-    step_s = 0.0 if mode == "sync" else STEP_S_PER_RANK * workers * SLOWNESS ** (rank / (workers - 1))
-    place = {"address": address, "name": f"{title[:4]}-{mode}-{seed}-{workers}", "workers": workers}
-    start.wait()
-    with paramserver.torch.connect(
-        model, loader, epochs=problem.epochs, rank=rank, mode=mode, **place, **problem.settings
-    ) as run:
-        for _ in run.epochs():
-            for inputs, labels in run.batches():
-                due = time.monotonic() + step_s
-                loss = problem.loss(model(inputs), labels)
-                loss.backward()
-                time.sleep(max(0.0, due - time.monotonic()))
-                run.push(loss)
-    inputs, labels = problem.held_out
-    with torch.no_grad():
-        return float(problem.score(model.eval()(inputs), labels))
 
 
 def measure(movielens: Path, workers: int, seeds: int) -> list[list[str]]:
