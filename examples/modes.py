@@ -5,9 +5,6 @@ from sklearn.datasets import load_digits
 import paramserver as ps
 
 data = load_digits(return_X_y=True)
-# sync averages four gradients in one update. The other modes apply each gradient separately, so they need a quarter of
-# the learning rate to take the same step per example.
-rates = {"sync": 0.1, "ssp": 0.1 / 4, "async": 0.1 / 4}
 results = {
     mode: ps.simulate(
         "mlp",
@@ -15,12 +12,12 @@ results = {
         workers=[1, 1, 1, 5],
         mode=mode,
         optimizer="sgd",
-        learning_rate=rate,
+        learning_rate=0.1,
         standardize=True,
         batch_size=256,
-        epochs=1000,
+        epochs=1000,  # so many that the fast workers of async never use up their lead
         max_seconds=100,
     )
-    for mode, rate in rates.items()
+    for mode in ("sync", "ssp", "async")
 }
 ps.plot(results, file="modes.svg")

@@ -7,5 +7,5 @@ class StalenessAware:
     power = 0.5
 
     def update(self, theta, gradient, state, step, rng):
-        """Return the new parameters."""
+        """Return the new parameters. `step.delay` counts the whole steps that the oldest gradient has missed."""
         return theta - step.learning_rate / (1 + step.delay) ** self.power * gradient

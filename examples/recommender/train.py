@@ -22,8 +22,7 @@ loader, validation = read_loaders(arguments.folder)
 model = Recommender()
 rows = {"tensors": ["tables.*"], "name": "adagrad", "learning_rate": 0.02}
 settings = {"optimizer": "adam", "learning_rate": 0.001, "groups": [rows], "mode": arguments.mode}
-# Outside sync, each push is an update. With whole batches, there are as many updates as in the plain loop.
-with paramserver.torch.connect(model, loader, epochs=2, split=arguments.mode == "sync", **settings) as run:
+with paramserver.torch.connect(model, loader, epochs=2, **settings) as run:
     for epoch in run.epochs():
         model.train()
         for inputs, likes in run.batches():

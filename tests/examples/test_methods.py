@@ -27,7 +27,6 @@ from tests.support.processes.cluster import until
 from tests.support.processes.gate import Gate, slow_model
 
 METHODS = Path(__file__).parents[2] / "examples/methods"
-StalenessAware: Any = load_object("staleness_aware.py:StalenessAware", Access.unrestricted(METHODS), ps.ModelError)
 X = np.random.default_rng(0).normal(size=(400, 5))
 Y = X @ np.arange(5.0)
 LINE: dict[str, Any] = {"shards": 4, "optimizer": "sgd", "learning_rate": 0.1, "batch_size": 40, "steps": 60}
@@ -36,7 +35,7 @@ MEDIAN = {"aggregate": "geometric_median.py:GeometricMedian"}
 KRUM, MULTI_KRUM, TRIMMED = "krum.py:Krum", "krum.py:MultiKrum", "trimmed_mean.py:TrimmedMean"
 AWARE = {"optimizer": "staleness_aware.py:StalenessAware"}
 RANDOM = {"push": "random_k.py:RandomK"}
-BARRIER = {"mode": "sampled_barrier.py:SampledBarrier", "learning_rate": 0.05}
+BARRIER = {"mode": "sampled_barrier.py:SampledBarrier"}
 
 
 def error_of(result: ps.Result) -> float:
@@ -131,30 +130,25 @@ def test_a_policy_that_blocks_every_worker_cannot_block_the_slowest() -> None:
 
 
 def test_a_staleness_aware_rate_is_smaller_for_older_gradients() -> None:
-    def simulate(**settings: Any) -> ps.Result:
-        workers = [1, 1, 1, 5]
-        return ps.simulate("linear_regression", (X, Y), workers=workers, base=METHODS, **LINE | {"steps": 4} | settings)
+    def train(gradient: float, **settings: Any) -> Any:
+        def alter(values: Any, _shard: int, _step: int) -> Any:
+            return np.full_like(values, gradient)
 
+        workers = [ps.SimulatedWorker(seconds, alter=alter) for seconds in (1, 1, 1, 5)]
+        settings = LINE | {"steps": 4, "base": METHODS} | settings
+        return ps.simulate("linear_regression", (X, Y), workers=workers, **settings).theta["w"]
+
+    start, plain = train(0), train(1)
     # Without delays, both are plain gradient descent.
-    assert simulate(**AWARE).theta_sha256 == simulate().theta_sha256
-    aware, scaled, plain = (
-        simulate(mode="async", **settings).theta["w"]
-        for settings in ({"optimizer": Linear}, {"staleness_scaling": True}, {})
-    )
-    np.testing.assert_allclose(aware, scaled, rtol=1e-5)
-    assert np.abs(aware - plain).max() > 0.01
+    np.testing.assert_array_equal(train(1, **AWARE), plain)
+    # The slow worker's first gradient misses 12 pushes, or three steps. That halves the last of the four steps.
+    np.testing.assert_allclose(train(1, mode="async", **AWARE) - start, (plain - start) * 3.5 / 4, rtol=1e-4)
 
 
 @pytest.mark.long
 def test_an_optimizer_works_with_processes() -> None:
-    settings = LINE | AWARE | {"mode": "async", "learning_rate": 0.05}
+    settings = LINE | AWARE | {"mode": "async"}
     assert error_of(ps.train("linear_regression", (X, Y), workers=2, base=METHODS, **settings)) < 0.1
-
-
-class Linear(StalenessAware):
-    """Equivalent to `staleness_scaling`."""
-
-    power = 1
 
 
 class Momentum:

@@ -19,8 +19,7 @@ if record.exists() and record.read_text(encoding="ascii") not in ("", version):
     sys.exit("The code or rows.csv has changed. To delete the earlier run, first run: docker compose down --volumes")
 
 # L-BFGS needs no learning rate, but can be slow or stop early if the features differ widely in scale.
-# For async, always scale them, and replace steps and optimizer with
-# mode="async", weighted=True, updates=3000, learning_rate=0.02. Without weighted, θ drifts to the slowest rank's data.
+# For async, always scale them, and replace optimizer="lbfgs" with mode="async", learning_rate=0.1.
 with ps.connect(init={"w": np.zeros(x.shape[1])}, steps=1000, optimizer="lbfgs", finished_ok=True) as server:
     record.write_text(version, encoding="ascii")
     if server.reason:
