@@ -167,8 +167,9 @@ def test_async_has_no_barrier_applies_every_push_and_converges(
         textbook.real_server(cluster)
     else:
         textbook.server()
+    # The real server limits the lead to a tenth of the other worker's 300 steps.
+    textbook.finish(textbook.worker(0, "--mode", "async", "--leave-at", "30" if is_real else "250"))
     first = textbook.worker(0, "--mode", "async")
-    textbook.printed(first, "update 250:")
     textbook.finish(textbook.worker(1, "--mode", "async"), first)
     # The tolerance holds for any order of the pushes: the steps of one shard alone come this close.
     assert textbook.pull(0) == pytest.approx(np.polyfit(X, Y, 1), abs=0.05)
@@ -197,7 +198,7 @@ def test_a_repeated_push_closes_the_round_and_gives_a_wrong_line(textbook: Textb
 
 @pytest.mark.long
 def test_the_repair_counts_a_repeated_push_once(textbook: Textbook, theta_of_paramserver: list[float]) -> None:
-    for diff in blocks("diff"):
+    for diff in blocks("diff")[:2]:
         textbook.edit(diff)
     textbook.server()
     first = textbook.worker(0, "--leave-at", str(FEW_STEPS))
@@ -238,6 +239,20 @@ def test_the_real_server_survives_the_three_experiments(textbook: Textbook, clus
     textbook.real_server(cluster)
     assert textbook.train()[:2] == blocks("text")[0].splitlines()[1:3]
     textbook.printed(textbook.worker(0), "job line has already ended")
+
+
+@pytest.mark.long
+def test_sums_make_the_real_servers_async_that_of_the_textbook(textbook: Textbook, cluster: Cluster) -> None:
+    def train_alone() -> list[float]:
+        textbook.finish(textbook.worker(0, "--mode", "async", "--leave-at", str(FEW_STEPS)))
+        return textbook.pull(0)
+
+    textbook.server()
+    expected = train_alone()
+    for diff in blocks("diff")[2:]:
+        textbook.edit(diff)
+    textbook.real_server(cluster)
+    assert train_alone() == pytest.approx(expected, rel=1e-12)
 
 
 def test_the_example_has_100_lines_and_does_not_import_paramserver() -> None:

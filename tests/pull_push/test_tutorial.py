@@ -49,15 +49,27 @@ def test_the_readme_fits_the_line(address: str) -> None:
     assert run(reader, address) == output
 
 
+def async_line(keywords: str = "") -> str:
+    """Return the README's first program with its call for `async`."""
+    [call] = re.findall(r"^    (ps\.connect\(.*)\)$", README, re.MULTILINE)
+    return re.sub(r"ps\.connect\(.*\)", f"{call}, {keywords})", EXAMPLES["line"])
+
+
 @pytest.mark.ci
-def test_the_readme_recipe_for_async_counts_the_data_of_a_slow_rank_fully(address: str) -> None:
-    [call] = re.findall(r"^    (ps\.connect\(.*?\))$", README, re.MULTILINE | re.DOTALL)
-    code = re.sub(r"ps\.connect\(.*\)", call, EXAMPLES["line"])
+def test_in_the_readmes_async_nobody_waits_for_a_rank_that_has_connected(address: str) -> None:
+    run(async_line().partition("    for step")[0] + "    pass", address, "1")
+    run(async_line(), address, "0")
+    assert ps.read(address, "line-async") == pytest.approx({"w": 2, "b": 1})
+
+
+@pytest.mark.ci
+def test_with_weighted_the_readmes_async_counts_the_data_of_a_slow_rank_fully(address: str) -> None:
+    code = async_line("weighted=True").replace("line-async", "line-weighted")
     # The intercepts of the ranks are 0 and 2. Without weights, the fast rank pulls the result down to about 0.5.
     code = code.replace("(2 * x + 1)", "(2 * x + 2 * rank); import time; time.sleep(0.003 + 0.012 * rank)")
     slow = in_thread(run, code, address, "1")
     assert run(code, address, "0") == slow.result()
-    assert ps.read(address, "line-async")["b"] == pytest.approx(1, abs=0.25)
+    assert ps.read(address, "line-weighted")["b"] == pytest.approx(1, abs=0.25)
 
 
 @pytest.mark.ci
