@@ -8,12 +8,14 @@ A *round* is N consecutive pushes, whichever shards they come from. N is the num
 `base` is θ at the beginning of the round, and `step` is the optimizer's ordinary update. Only the last push keeps the
 new state. So θ is always what the step of `sync` would give if the missing gradients were zero, and the learning rate,
 the momentum and the schedule mean the same in every mode. `embeddings.round_rows` does this for the rows of tables.
+Pushes of unequal size count by their examples; see `_mean_scale`.
 
 Warning: a gradient is still about one step old when it arrives. A rate that is barely stable in `sync` can diverge.
 """
 
 from __future__ import annotations
 
+import math
 from collections import namedtuple
 from typing import Any
 
@@ -26,19 +28,18 @@ from paramserver.snapshots.parameters import ROUND_ARRAYS, Round
 from paramserver.wire.job.rounds import adds_pushes, is_linear
 from paramserver.wire.job.schema import Job
 
+#: A later push can multiply the round's change of θ by about this much. With plain SGD, rounding errors grow with it.
+MAX_RESCALING = 1000
+
 
 def next_part(job: Job, before: Round, version: int, header: GradientHeader, weight: float, has_tables: bool) -> Part:
-    """Return how the push that makes `version` counts. For `weight`, see `weighting`.
-
-    The pushes of a mean count by their examples, as in `sync`. Those that are still missing count as average ones.
-    """
+    """Return how the push that makes `version` counts. For `weight`, see `weighting`."""
     size = before.size
-    arrived = 1 + (version - 1) % size
-    if arrived == 1:
-        before = Round(size)
+    if (version - 1) % size == 0:
+        before = Round(size, before.examples)
     delay = version - 1 - header.version
+    after = before._replace(delay=max(before.delay, delay // size))
     weight *= staleness_factor(job, delay, size)
-    examples = 0.0
     if adds_pushes(job, has_tables):
         scale = earlier_scale = 1.0
     elif job.train.weighted:
@@ -46,11 +47,33 @@ def next_part(job: Job, before: Round, version: int, header: GradientHeader, wei
         scale = earlier_scale = 1 / size
     else:
         weight *= header.weight
-        examples = before.examples + header.weight
-        scale = arrived / (examples or 1.0) / size
-        earlier_scale = (arrived - 1) / before.examples / size if before.examples else scale
-    after = Round(size, examples, max(before.delay, delay // size))
+        after = _with_examples(after, header)
+        scale, earlier_scale = _mean_scale(after), _mean_scale(before)
     return Part(version, after, weight, scale, earlier_scale, is_empty=not header.samples)
+
+
+def _with_examples(before: Round, header: GradientHeader) -> Round:
+    examples = [*before.examples] or [None] * before.size
+    # A small second push must not make the shard's first one count more.
+    earlier = examples[header.shard] if header.shard in before.shards else None
+    examples[header.shard] = max(header.weight, earlier or 0)
+    return before._replace(examples=tuple(examples), shards=(*before.shards, header.shard))
+
+
+def _mean_scale(latest: Round) -> float:
+    """Return 1 divided by the examples in a step of all shards, as in `sync`.
+
+    Dividing by the round's own examples would give a small shard a whole step if it makes all pushes of a round.
+    A shard that has not pushed yet counts as an average one.
+    """
+    arrived = math.fsum([latest.examples[shard] or 0 for shard in latest.shards])
+    if not arrived:
+        return 1.0
+    known = latest.size - latest.examples.count(None)
+    scale = known / math.fsum(filter(None, latest.examples)) / latest.size
+    if len(latest.shards) == latest.size:
+        return scale
+    return max(scale, 1 / arrived / (latest.size + MAX_RESCALING))
 
 
 def staleness_factor(job: Job, delay: int, round_size: int) -> float:

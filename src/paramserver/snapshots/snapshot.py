@@ -307,10 +307,7 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
 
         state = groups["optimizer"]
         earlier_updates = int(record["earlier_updates"])
-        size, examples, delay = record.get("round", Round())
-        last_round = Round(int(size), float(examples), int(delay))
-        if last_round.size not in (1, round_size(job, bool(record["tables"]))):
-            raise ValueError(f"rounds of {last_round.size} updates do not fit the job")
+        last_round = _round_of(record.get("round", Round()), round_size(job, bool(record["tables"])))
         parameters = Parameters(
             layout,
             flat("theta"),
@@ -336,6 +333,15 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
         submitted_by=record["submitted_by"],
         platforms=[tuple(map(str, each)) for each in record["platforms"]],
     )
+
+
+def _round_of(fields: Sequence[Any], usual_size: int) -> Round:
+    """Return a stored round. A job that began before there were rounds has the size 1."""
+    size, examples, shards, delay = fields
+    examples = tuple(None if each is None else float(each) for each in examples)
+    if size not in (1, usual_size) or len(examples) not in (0, size) or not {*shards} <= {*range(len(examples))}:
+        raise ValueError("its round does not fit the job")
+    return Round(int(size), examples, tuple(map(int, shards)), int(delay))
 
 
 def _joined(tensors: Sequence[Array], dtype: np.dtype[Any]) -> Array:

@@ -76,9 +76,11 @@ class Server:
             for push in pushes:
                 self.push(push, pulled)
 
-    def push(self, push: Push, pulled: int | None = None, weight: float = 1.0) -> float | None:
+    def push(
+        self, push: Push, pulled: int | None = None, weight: float = 1.0, shard: int | None = None
+    ) -> float | None:
         version = self.store.version
-        header = self._hold(version % N, push, version if pulled is None else pulled)
+        header = self._hold(version % N if shard is None else shard, push, version if pulled is None else pulled)
         return self.store.apply(version + 1, 1 + version // N, [header], weight=weight)
 
     def _hold(self, shard: int, push: Push, version: int) -> GradientHeader:
@@ -214,6 +216,31 @@ def test_a_weighted_push_counts_by_its_weight_alone() -> None:
     for value, samples, weight in ((1, 10, 2.0), (3, 1, 0.5), (5, 4, 0.25)):
         other.push(dense(value, samples=samples), weight=weight)
     np.testing.assert_allclose(other.values, sync.values, rtol=1e-12)
+
+
+def test_a_small_shard_keeps_its_share_if_it_makes_all_pushes_of_a_round() -> None:
+    server = Server("async", tables={})
+    server.step([dense(0, samples=samples) for samples in (70, 20, 10)])
+    expected = server.values - 0.1 * (1 + 2 + 3) * 10 / 100
+    for value in (1, 2, 3):
+        server.push(dense(value, samples=10), shard=2)
+    np.testing.assert_allclose(server.values, expected)
+
+
+def test_an_empty_push_does_not_enlarge_an_earlier_push_of_its_shard() -> None:
+    server = Server("async", tables={})
+    expected = server.values - 0.1 * 900 / (900 + 50) * 2 / 3
+    for shard, push in ((0, dense(1, samples=900)), (1, dense(0, samples=50)), (0, dense(0, samples=0))):
+        server.push(push, shard=shard)
+    np.testing.assert_allclose(server.values, expected)
+
+
+def test_a_tiny_batch_after_huge_ones_is_not_lost_to_rounding() -> None:
+    sync, other = (Server(mode, tables={}) for mode in ("sync", "async"))
+    for server in (sync, other):
+        server.step([dense(1, samples=10**14)] * N)
+        server.step([dense(0.37), dense(0, samples=0), dense(0, samples=0)])
+    np.testing.assert_allclose(other.values, sync.values, rtol=1e-9)
 
 
 def test_only_a_whole_round_has_a_norm_for_the_stop_rule() -> None:

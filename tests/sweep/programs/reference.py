@@ -70,6 +70,8 @@ def expected_theta(program: Program) -> Theta:
     parameters = {name: [*map(torch.from_numpy, values if name == "t" else [values])] for name, values in theta.items()}
     optimizer = _make_optimizer(settings, parameters)
     shares = [group["lr"] / settings["learning_rate"] for group in optimizer.param_groups]
+    #: The examples in each rank's latest push.
+    examples: dict[int, int] = {}
     for step in range(STEPS):
         for group, share in zip(optimizer.param_groups, shares, strict=True):
             group["lr"] = share * _scheduled_rate(settings, step)
@@ -80,6 +82,7 @@ def expected_theta(program: Program) -> Theta:
         for rank in range(program.workers):
             push = program.compute(theta, step, rank)
             pushes += [push] if push else []
+            examples[rank] = push.samples if push else 0
             is_last = rank == program.workers - 1
             if program.is_sync and not is_last:
                 continue
@@ -89,7 +92,7 @@ def expected_theta(program: Program) -> Theta:
                 values[:] = base[name]
             optimizer.load_state_dict(deepcopy(state))
             optimizer.zero_grad()
-            _set_gradients(settings, parameters, pushes, share_of_ranks=(rank + 1) / program.workers)
+            _set_gradients(settings, parameters, pushes, sum(examples.values()) * program.workers / len(examples))
             optimizer.step()
             if program.has_table and not is_last:
                 others = np.setdiff1d(np.arange(len(theta["t"])), push.rows if push else [])
@@ -130,12 +133,12 @@ def _scheduled_rate(settings: dict[str, Any], step: int) -> float:
     return peak
 
 
-def _set_gradients(settings: dict[str, Any], parameters: Parameters, pushes: list[Push], share_of_ranks: float) -> None:
+def _set_gradients(settings: dict[str, Any], parameters: Parameters, pushes: list[Push], examples: float) -> None:
     if settings.get("aggregate") == "median":
         for name, [tensor] in parameters.items():
             tensor.grad = torch.tensor(np.median([push.gradient[name] for push in pushes], axis=0))
     else:
-        divisor = 1 if settings.get("reduce") == "sum" else sum(push.samples for push in pushes) / share_of_ranks
+        divisor = 1 if settings.get("reduce") == "sum" else examples
         for push in pushes:
             _add_gradient(parameters, push, push.samples / divisor)
     if "clip_norm" in settings:
