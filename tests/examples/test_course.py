@@ -16,7 +16,7 @@ COURSE = Path(__file__).parents[2] / "examples/course"
 #: The text that each notebook prints, and its number of pictures.
 SHOWN = {
     "1_shards": (["same parameters: True"], 1),
-    "2_stale_gradients": ([], 3),
+    "2_stale_gradients": ([], 4),
     "3_stragglers": (["3 of 3"], 2),
     "4_a_worker_dies": (["killed process", "same parameters: True"], 2),
     "5_communication": (["3 of 3"], 1),
