@@ -29,7 +29,7 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 
 #: Learning rates to try.
-RATES = [0.1, 0.3, 1.0, 3.0]
+RATES = [0.5, 1.0, 2.0, 4.0]
 
 
 def study(seeds: int) -> ps.Comparison:
