@@ -124,6 +124,7 @@ def fill_in(sections: Sections, model: Any, profile: DataProfile, access: Access
     if chooses_rate:
         step_sizes.adapt_rate(sections, use, profile)
     _add_averages(optimizer, getattr(custom, "averaged", ()))
+    _choose_lead(sections.get("train", {}))
     return solvers.describe_method(sections, use, cause) if cause else ""
 
 
@@ -131,10 +132,17 @@ def fill_in_for_all_modes(sections: Sections, **arguments: Any) -> str:
     """Like `fill_in`, but choose no method that works only in `sync`, such as L-BFGS, so that modes can be compared."""
     train = sections.setdefault("train", {})
     mode = train.get("mode", "sync")
-    train["mode"] = "async"
+    train["mode"] = "ssp"
     fill_in(sections, **arguments)
     train["mode"] = mode
+    _choose_lead(train)
     return ""
+
+
+def _choose_lead(train: dict[str, Any]) -> None:
+    """Let the lead in `async` shrink to nothing. If shards differ, even a few last steps on one spoil a fit."""
+    if train.get("mode") == "async" and not train.get("weighted"):
+        train.setdefault("staleness", 0)
 
 
 def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
