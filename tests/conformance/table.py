@@ -58,7 +58,9 @@ def residuals(name: str, **sections: Any) -> Feature:
 
 def in_turns(name: str, *turns: int, sections: dict[str, Any] | None = None, **train: Any) -> Feature:
     """Define a policy whose bits depend on staleness. Taking turns fixes the staleness, unless a process is killed."""
-    job = {**(sections or {}), "train": {"mode": "async", **train}}
+    # A worker that had used up its lead could not take its turn.
+    lead = {} if train.get("weighted") else {"staleness": STEPS}
+    job = {**(sections or {}), "train": {"mode": "async", **lead, **train}}
     job["data"] = {**job.get("data", {}), "shards": 2}
     return Feature(name, job, workers=2, turns=turns, recovers=False)
 

@@ -125,7 +125,7 @@ def test_a_real_run_keeps_the_staleness_of_all_gradients(workers: int, tmp_path:
 
 def test_the_busy_share_covers_the_time_that_is_shown() -> None:
     # The fast workers finish after 10 s and the slow one after 1,000 s.
-    result = simulate([1, 1, 100], mode="async", steps=10, max_seconds=2000)
+    result = simulate([1, 1, 100], mode="async", steps=10, staleness=10, max_seconds=2000)
     assert [text.get_text() for text in ps.plot(result, window=(0, 20)).axes[0].texts] == [
         "50% busy",
         "50% busy",
@@ -247,7 +247,7 @@ def test_a_directory_without_a_readable_run_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_a_long_run_with_many_workers_shows_a_part_of_both() -> None:
-    result = simulate([*[1] * 20, *[2] * 10], shards=30, mode="async", max_seconds=130, learning_rate=0.01)
+    result = simulate([*[1] * 20, *[2] * 10], shards=30, mode="async", max_seconds=130)
     axes = ps.plot(result).axes[0]
     assert axes.get_xlim() == pytest.approx((0, 40))
     names = [label.get_text() for label in axes.get_yticklabels()]

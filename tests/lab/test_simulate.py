@@ -171,10 +171,9 @@ def test_real_workers_have_a_timeline_too() -> None:
 
 
 @pytest.mark.parametrize("model", ["linear_regression", "logistic_regression", "mlp", "sparse_logistic_regression"])
-def test_the_mode_changes_no_other_setting(model: str) -> None:
+def test_the_mode_changes_no_other_setting_than_staleness(model: str) -> None:
     data = (sparse.csr_array(X) if model.startswith("sparse") else X), Y > 0
-    jobs = [
-        ps.simulate(model, data, workers=2, mode=mode, max_seconds=2).job.model_dump(exclude={"train": {"mode"}})
-        for mode in ("sync", "ssp", "async")
-    ]
-    assert jobs[0] == jobs[1] == jobs[2]
+    jobs = [ps.simulate(model, data, workers=2, mode=mode, max_seconds=2).job for mode in ("sync", "ssp", "async")]
+    others = [job.model_dump(exclude={"train": {"mode", "staleness"}}) for job in jobs]
+    assert others[0] == others[1] == others[2]
+    assert [job.train.staleness for job in jobs[1:]] == [3, 0]

@@ -25,7 +25,6 @@ from tests.support.workloads.click_stream import (
     MAX_AGE_DAYS,
     RANKS,
     STEPS_PER_DAY,
-    updates_per_step,
 )
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -114,13 +113,12 @@ def test_restarts_and_moves_lose_no_push_and_keep_the_table_bounded(network: Net
     steps = DAYS * STEPS_PER_DAY
     assert [month.pushed_steps(rank) for rank in range(RANKS)] == [[*range(steps)]] * RANKS
     assert "gone back" not in month.logs()
-    # With a constant gradient, the k-th update of AdaGrad moves θ by 1 / √k. One more or less is an error of 4e-4.
-    expected = np.sum(1 / np.sqrt(np.arange(1, 1 + steps * updates_per_step(mode))))
+    # With a constant gradient, the k-th step of AdaGrad moves θ by 1 / √k. One more or less is an error of 4e-4.
+    expected = np.sum(1 / np.sqrt(np.arange(1, 1 + steps)))
     np.testing.assert_allclose(theta["counted"], expected, rtol=1e-6)
     np.testing.assert_allclose(theta["ids.rows"][np.isin(theta["ids.keys"], COUNTED_KEYS)], expected, rtol=1e-6)
     assert np.isin(COUNTED_KEYS, theta["ids.keys"]).all()
-    # In async, one rank can be days ahead of the other, and each has its own recent ids.
-    assert max(month.table_rows) <= updates_per_step(mode) * (MAX_AGE_DAYS + 2) * IDS_PER_DAY
+    assert max(month.table_rows) <= (MAX_AGE_DAYS + 2) * IDS_PER_DAY
 
     if mode == "sync":
         undisturbed = Month(network.folder / "undisturbed", mode, machines).learn(1, DAYS, restarts=False)

@@ -47,6 +47,8 @@ class Rank:
 @contextmanager
 def ranks(address: str, name: str, count: int, **settings: Any) -> Iterator[list[Rank]]:
     settings = {"init": {"w": np.zeros(2)}, "workers": count, "mode": "async", "learning_rate": 1, **settings}
+    if count > 1 and settings["mode"] != "sync":
+        settings.setdefault("reduce", "sum")
     with ExitStack() as stack:
         yield [Rank(stack.enter_context(ps.connect(address, name, rank=rank, **settings))) for rank in range(count)]
 
@@ -100,19 +102,20 @@ def test_a_weight_is_the_share_of_the_examples_times_the_updates_since_the_last_
 ) -> None:
     address = Servers(cluster, servers).addresses
     gradient = ONE | {"t": (range(8), -np.ones((8, 1)))}
-    with ranks(address, "weights", 2, weighted=True, tables={"t": ps.Table(1)}) as both:
+    with ranks(address, "weights", 2, weighted=True, reduce="mean", tables={"t": ps.Table(1)}) as both:
         # A rank that has not pushed yet counts as an average one.
         expected = 0.0
         for rank, weight in (0, 1 / 2), (1, 3 / 4 * 2), (0, 1 / 4 * 2), (0, 1 / 4), (0, 1 / 4), (1, 3 / 4 * 4):
             both[rank].step(gradient, samples=(10, 30)[rank])
-            expected += weight
+            # A push is one of the two parts of a step.
+            expected += weight / 2
             result = ps.read(address, "weights")
             assert [*result["w"], *result["t.rows"].ravel()] == pytest.approx([expected] * 10)
         both[0].server.stop()
 
 
 def test_fast_ranks_wait_for_a_silent_one_unless_it_pushes_none(address: str) -> None:
-    with ranks(address, "waits", 2, weighted=True, staleness=1) as (fast, silent):
+    with ranks(address, "waits", 2, weighted=True, reduce="mean", staleness=1) as (fast, silent):
         for _ in range(4):
             fast.step()
         waiting = in_thread(fast.begin)
@@ -124,13 +127,13 @@ def test_fast_ranks_wait_for_a_silent_one_unless_it_pushes_none(address: str) ->
         assert waiting.result()
         # The only rank with data has all the influence.
         fast.push()
-        assert w_of(address, "waits") == 4 / 2 + 1
+        assert w_of(address, "waits") == (4 / 2 + 1) / 2
         fast.server.stop()
 
 
 @pytest.mark.parametrize("mode", ["async", "ssp"])
-def test_an_empty_push_leaves_theta_and_the_optimizer_as_they_are(address: str, mode: str) -> None:
-    settings = {"mode": mode, "optimizer": "adamw", "learning_rate": 0.1, "steps": 6}
+def test_a_rank_with_empty_pushes_does_not_change_the_steps_of_another(address: str, mode: str) -> None:
+    settings = {"mode": mode, "optimizer": "adamw", "learning_rate": 0.1, "steps": 6, "reduce": "mean"}
     with ranks(address, f"alone-{mode}", 1, **settings) as (alone,):
         for step in range(6):
             alone.step({"w": np.full(2, step + 1.0)})
@@ -139,7 +142,7 @@ def test_an_empty_push_leaves_theta_and_the_optimizer_as_they_are(address: str, 
             idle.step(None)
             busy.step({"w": np.full(2, step + 1.0)})
     assert w_of(address, f"empty-{mode}") == w_of(address, f"alone-{mode}")
-    assert status_of(address, f"empty-{mode}").version == 6
+    assert status_of(address, f"empty-{mode}").version == 2 * 6
 
 
 def test_empty_pushes_do_not_count_as_updates_and_need_no_more_memory(address: str) -> None:
@@ -213,13 +216,13 @@ def test_a_rank_that_trains_alone_is_named_with_the_remedy(address: str, caplog:
             for rank in both:
                 rank.step()
     assert not caplog.text
-    with ranks(address, "one-by-one", 2, steps=30) as both:
+    with ranks(address, "one-by-one", 2, steps=30, staleness=30) as both:
         for rank in both:
             for _ in range(30):
                 rank.step()
     # Each worker logs it once.
     assert caplog.text.count("rank 1 trains alone") == 2
-    assert "weighted=True and updates=60 instead of steps" in caplog.text
+    assert "lower staleness, or pass weighted=True and updates=60 instead of steps" in caplog.text
 
 
 def test_a_rank_that_has_never_pushed_is_named_at_the_end(address: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -232,7 +235,7 @@ def test_a_rank_that_has_never_pushed_is_named_at_the_end(address: str, caplog: 
 
 
 def test_creating_a_job_does_not_wait_for_its_other_ranks(address: str) -> None:
-    with ranks(address, "created", 1, workers=2, updates=3):
+    with ranks(address, "created", 1, workers=2, updates=3, reduce="sum"):
         pass
     assert w_of(address, "created") == 0
     assert [wait.shard for wait in status_of(address, "created").waiting_for] == [1]

@@ -20,6 +20,7 @@ SETTINGS: dict[str, Any] = {
     "init": {name: np.full(3, value, np.float32) for name, value in INIT.items()},
     "groups": [{"tensors": ["variance", "mean", "count", "constant"], "average": True}],
     "mode": "async",
+    "reduce": "mean",
     "steps": None,
 }
 
@@ -99,7 +100,7 @@ def test_a_second_pull_does_not_change_what_a_push_means(address: str) -> None:
         first = slow.pull()
         next(fast.steps())
         fast.push(changes(fast.pull(), 1, 1.0) | {"w": -np.ones(3, np.float32)})
-        until(lambda: slow.pull()["w"][0] == 1, "the other push")
+        until(lambda: slow.pull()["w"][0] == 1 / 2, "the other push")
         assert slow.pull()["variance"][0] == 1
         slow.push(changes(first, 0, 1.0))
         assert slow.pull()["variance"][0] == pytest.approx(TINY, rel=0.1)

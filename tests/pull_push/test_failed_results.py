@@ -94,7 +94,8 @@ def test_counts_do_not_fail_however_they_grow(address, case, settings):
         assert server.pull()["n"] == pytest.approx(sum(map(COUNTS[case], range(120))))
 
 
-ASYNC = {"init": {"w": 0.0}, "workers": 3, "mode": "async", "learning_rate": 0.5}
+#: A push is a third of a step, and so adds 0.5.
+ASYNC = {"init": {"w": 0.0}, "workers": 3, "mode": "async", "learning_rate": 1.5}
 
 
 def push_and_stop(address, name, **settings):

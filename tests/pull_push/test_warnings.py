@@ -158,7 +158,7 @@ def test_a_smaller_growth_only_warns(
 
 
 def test_a_rank_can_rejoin_the_others_of_an_exploded_job(address: str, caplog: pytest.LogCaptureFixture) -> None:
-    settings: dict[str, Any] = {"init": {"w": 1.0}, "workers": 2, "mode": "async", "learning_rate": 11}
+    settings: dict[str, Any] = {"init": {"w": 1.0}, "workers": 2, "mode": "async", "learning_rate": 22}
     first = ps.connect(address, "rejoin", rank=0, **settings)
     for _ in zip(range(12), first.steps(), strict=False):
         first.push(first.pull())
@@ -290,10 +290,10 @@ def test_a_search_that_gets_more_steps_loses_its_warning(address: str) -> None:
     assert ps.read(address, "short")["w"] == pytest.approx(2)
 
 
-@pytest.mark.parametrize("mode", ["async", "ssp"])
+@pytest.mark.parametrize("mode", ["sync", "async", "ssp"])
 def test_a_setting_of_another_mode_is_named(address: str, caplog: pytest.LogCaptureFixture, mode: str) -> None:
     train(address, f"unused-{mode}", line(SCALED), steps=1, mode=mode, staleness=1)
-    assert ("staleness has no effect" in caplog.text) == (mode == "async")
+    assert ("staleness has no effect" in caplog.text) == (mode == "sync")
 
 
 def test_the_default_decay_rate_needs_its_schedule_too(address: str) -> None:

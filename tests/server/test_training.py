@@ -120,7 +120,7 @@ def test_parameters_larger_than_any_message_train_in_every_mode(cluster: Cluster
                 train__dtype="float32",
                 data__shards=2,
                 data__batch_size=0,
-                optimizer__learning_rate=0.5 if mode == "sync" else 0.2,
+                optimizer__learning_rate=0.5,
             )
         )
         theta = control.theta()

@@ -1,4 +1,4 @@
-"""Jobs outside `sync`: the final loss, weighted gradients, the defaults of sites, and shards that move."""
+"""Jobs outside `sync`: the final loss, weighted gradients, sites that differ, and shards that move."""
 
 from __future__ import annotations
 
@@ -66,59 +66,50 @@ def train_at_sites(folder: Path, job: Job, slow: str) -> Training:
     return training
 
 
+@pytest.mark.parametrize("weighted", [True, pytest.param(False, marks=pytest.mark.ci)])
 @pytest.mark.parametrize("slow", ["south", *(pytest.param(site, marks=pytest.mark.ci) for site in ("north", "centre"))])
-def test_skewed_sites_reach_the_least_squares_fit_and_report_its_loss(tmp_path: Path, slow: str) -> None:
-    training = train_at_sites(tmp_path, sites_job(tmp_path), slow)
+def test_skewed_sites_reach_the_least_squares_fit_and_report_its_loss(
+    tmp_path: Path, slow: str, weighted: bool
+) -> None:
+    training = train_at_sites(tmp_path, sites_job(tmp_path, train={"weighted": True} if weighted else {}), slow)
     status = describe_job(training.controller)
     parts = [houses(seed, *shape) for seed, shape in enumerate(SITES.values())]
     x, y = (np.concatenate(each) for each in zip(*parts, strict=True))
     theta = in_data_units(status, training.theta)
     loss = np.mean((x @ theta["w"] + theta["b"] - y) ** 2)
     least = np.linalg.lstsq(np.c_[x, np.ones(len(x))], y, rcond=None)[1][0] / len(y)
-    assert min(status.clock) < max(status.clock) / 2
+    assert (min(status.clock) < max(status.clock) / 2) == weighted
     assert loss < 1.03 * least
     assert (status.loss, status.is_loss_recent) == (pytest.approx(loss, rel=1e-5), False)
     assert status.step == status.total_steps
     assert not [note for note in TrainingData.of(status).notes if "async" in note]
 
 
-def test_unweighted_sites_get_one_warning(tmp_path: Path) -> None:
-    training = train_at_sites(tmp_path, sites_job(tmp_path, train={"steps": 5}), "south")
-    (note,) = [note for note in TrainingData.of(describe_job(training.controller)).notes if "sync" in note]
-    assert 'set weighted=True, or use mode="sync"' in note
-
-
-def test_a_sparse_model_at_sites_stays_unweighted_and_counts_each_row_once(tmp_path: Path) -> None:
+def test_a_sparse_model_at_sites_counts_each_row_once(tmp_path: Path) -> None:
     data = {"source": "rows.csv", "label": "price", "sites": len(SITES), "hash": ["a"]}
     training = train_at_sites(tmp_path, sites_job(tmp_path, "factorization_machine", data=data), "south")
     assert training.theta["memory"][0] == pytest.approx(sum(rows for rows, *_ in SITES.values()))
-    (note,) = [note for note in TrainingData.of(describe_job(training.controller)).notes if "sync" in note]
-    assert "weighted" not in note
-    assert "times as much" not in note
+    assert not [note for note in TrainingData.of(describe_job(training.controller)).notes if "sync" in note]
 
 
+@pytest.mark.parametrize("train", [{}, {"weighted": True}, {"mode": "ssp"}], ids=str)
 @pytest.mark.parametrize(
-    ("model", "sections", "is_weighted", "rate"),
-    [
-        ("linear_regression", {}, True, 0.5 / 12**0.5),
-        ("linear_regression", {"optimizer": {"name": "sgd"}}, True, 0.1 / 12),
-        ("linear_regression", {"train": {"steps": 50, "weighted": True}}, True, 0.5 / 12**0.5),
-        ("logistic_regression", {"train": {"weighted": True}, "optimizer": {"learning_rate": 0.3}}, True, 0.3),
-        ("logistic_regression", {"optimizer": {"learning_rate": 0.3}}, False, 0.3),
-        ("linear_regression", {"train": {"weighted": False}}, False, 0.5),
-        ("linear_regression", {"train": {"epochs": 1}}, False, 0.5),
-        ("linear_regression", {"train": {"local_steps": 2}}, False, 0.5),
-        ("linear_regression", {"train": {"max_delay": 20}}, False, 0.5),
-        ("linear_regression", {"train": {"mode": "ssp"}}, False, 0.5),
-        ("linear_regression", {"optimizer": {"clip_norm": 0.5}}, False, 0.5),
-        ("mlp", {}, False, 0.003),
-    ],
+    ("model", "optimizer", "rate"),
+    [("linear_regression", {}, 0.5), ("linear_regression", {"name": "sgd"}, 0.1), ("mlp", {}, 0.003)],
 )
-def test_sites_are_weighted_by_default_only_where_that_is_known_to_work(
-    tmp_path: Path, model: str, sections: dict[str, Any], is_weighted: bool, rate: float
+def test_sites_keep_the_default_rate_and_are_weighted_only_on_request(
+    tmp_path: Path, model: str, optimizer: dict[str, Any], rate: float, train: dict[str, Any]
 ) -> None:
-    job = sites_job(tmp_path, model, **sections)
-    assert (job.train.weighted, job.optimizer.learning_rate) == (is_weighted, pytest.approx(rate))
+    job = sites_job(tmp_path, model, train=train, optimizer=optimizer)
+    assert (job.train.weighted, job.optimizer.learning_rate) == ("weighted" in train, rate)
+
+
+def test_unequal_shards_with_a_slow_small_one_learn_as_well_as_in_sync() -> None:
+    parts = [houses(seed, *shape) for seed, shape in enumerate(SITES.values())]
+    x, y = (np.concatenate(each) for each in zip(*parts, strict=True))
+    results = [ps.simulate("linear_regression", parts, workers=[1, 1, 5], mode=m, steps=300) for m in ("sync", "async")]
+    in_sync, in_async = (np.mean((result.predict(x) - y) ** 2) for result in results)
+    assert in_async < 1.01 * in_sync
 
 
 @pytest.mark.parametrize(

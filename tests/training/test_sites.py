@@ -110,7 +110,7 @@ def test_the_scores_belong_to_the_best_parameters(cluster: Cluster, mode: str) -
     assert result.best is not None
     for name, found in (("validation", result.best.scores["log_loss"]), ("test", result.metrics["test_log_loss"])):
         assert found == pytest.approx(metrics.log_loss(tables[name].ill, result.predict_proba(tables[name])), rel=1e-4)
-    assert any("counts about 5.0 times as much" in note for note in result.data.notes) == (mode == "async")
+    assert not any("times as much" in note for note in result.data.notes)
 
 
 def test_each_site_holds_out_a_share_of_its_rows(cluster: Cluster) -> None:

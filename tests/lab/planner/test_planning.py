@@ -98,14 +98,13 @@ def test_low_losses_of_pushes_do_not_make_up_for_a_poor_result(monkeypatch: pyte
 
 
 @pytest.mark.usefixtures("made_up_trials")
-@pytest.mark.parametrize(("method", "has_advice"), [("learn", False), ("predict", True)])
-def test_a_model_with_learn_gets_no_advice_on_rates(method: str, has_advice: bool, tmp_path: Path) -> None:
-    methods = [f"    def {name}(self, *_): ...\n" for name in ("init", "loss_and_grad", method)]
-    (tmp_path / "own.py").write_text("class Model:\n" + "".join(methods))
-    train = {"local_update": "difference", "local_steps": 4, "local_learning_rate": 0.1}
-    job = ps.Job.from_dict({"task": {"use": "own.py:Model"}, "data": {"source": "builtin:linear"}, "train": train})
-    changes = {each.recipe: each.changes for each in ps.plan(job.in_folder(tmp_path), workers=2).set_ups}
-    assert ("optimizer.learning_rate" in changes["async"]) == has_advice
+@pytest.mark.parametrize("limit_rate", [True, False])
+def test_a_job_that_limits_its_own_rate_gets_no_advice_on_rates(limit_rate: bool) -> None:
+    data, optimizer = {"source": "builtin:linear", "batch_size": 32}, {"name": "sgd", "limit_rate": limit_rate}
+    sections = {"task": {"use": "linear_regression"}, "data": data, "optimizer": optimizer | {"learning_rate": 0.01}}
+    changes = {each.recipe: each.changes for each in ps.plan(ps.Job.from_dict(sections), workers=2).set_ups}
+    assert ("optimizer.learning_rate" in changes["twice the batch"]) != limit_rate
+    assert "optimizer.learning_rate" not in changes["async"]
 
 
 def test_a_trial_has_a_few_steps_despite_its_time_limit_and_reports_the_loss_of_its_result() -> None:

@@ -16,8 +16,8 @@ def job(**sections: dict[str, Any]) -> Job:
     return Job.from_dict({"task": {"use": "linear_regression"}, "data": data, **sections}).with_all_set()
 
 
-def test_async_divides_the_learning_rate_by_the_updates_of_a_step() -> None:
-    assert async_changes(job()) == {"train.mode": "async", "optimizer.learning_rate": 0.025}
+def test_async_changes_only_the_mode() -> None:
+    assert async_changes(job()) == {"train.mode": "async"}
     assert async_changes(job(train={"reduce": "sum"})) == {"train.mode": "async"}
     assert async_changes(job(online={"epochs": 1})) == {"train.mode": "async"}
     assert async_changes(job(train={"aggregate": "median"})) == {}
@@ -45,5 +45,5 @@ def test_more_shards_for_more_workers_keep_the_batch_of_a_step(batch_of: str) ->
 
 
 def test_changes_are_shown_as_lines_of_the_job_file() -> None:
-    changes = async_changes(job())
+    changes = {**async_changes(job()), "optimizer.learning_rate": 0.025}
     assert tomllib.loads(as_toml(changes)) == {"train": {"mode": "async"}, "optimizer": {"learning_rate": 0.025}}

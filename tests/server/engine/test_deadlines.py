@@ -366,7 +366,7 @@ def test_a_waiting_worker_says_why_it_waits() -> None:
 
 
 def test_a_worker_is_neither_silent_nor_stuck_during_a_transfer() -> None:
-    cluster = Cluster(*joins("near", "far"), mode="async")
+    cluster = Cluster(*joins("near", "far"), mode="async", staleness=1000)
     for name in ("near", "far"):
         cluster.turn(name, 0.1)
     holders, end = cluster.holders(), cluster.now + 2 * ABSENT_S

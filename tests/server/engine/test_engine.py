@@ -235,8 +235,8 @@ def test_ssp_lets_a_shard_run_ahead_by_the_bound_and_no_further() -> None:
     assert cluster.granted["fast"][1][0].step == 3
 
 
-def test_async_never_waits() -> None:
-    cluster = training("fast", "slow", mode="async", steps=20)
+def test_async_applies_each_gradient_at_once_and_counts_its_staleness() -> None:
+    cluster = training("fast", "slow", mode="async", steps=20, staleness=20)
     for version in range(20):
         assert cluster.granted["fast"][0] == version
         cluster.finish("fast")
@@ -291,7 +291,6 @@ def test_a_run_that_diverges_names_the_learning_rate_and_no_shard(mode: str) -> 
     assert cluster.engine.failure == "not_finite"
     assert cluster.engine.reason.startswith("the run diverged: lower learning_rate=")
     assert "data.standardize = true" in cluster.engine.reason
-    assert ("each of the 2 shards" in cluster.engine.reason) == (mode == "async")
     assert cluster.engine.reason.endswith("; worker b: the loss is inf")
 
 

@@ -144,8 +144,12 @@ class Naive:
 
     def ahead_allowed(self, shard: int) -> bool:
         lead = self.clock(shard) - self.slowest()
-        mode = self.policy.mode
-        return mode == "async" or lead <= (0 if mode == "sync" else self.policy.staleness)
+        return lead <= self.allowed_lead(self.policy.staleness)
+
+    def allowed_lead(self, staleness: int) -> int:
+        """How many steps ahead of the slowest shard may another one begin a step?"""
+        tenth = (self.total - self.slowest()) // 10
+        return {"sync": 0, "ssp": staleness, "async": max(staleness, tenth)}[self.policy.mode]
 
     def may_read(self, worker: str, shard: int) -> bool:
         accepts = self.connected[worker]
@@ -232,6 +236,7 @@ class EngineMachine(RuleBasedStateMachine):
         policy=policies(),
         shards=st.integers(1, 6),
         total=st.integers(1, 8),
+        more_in_async=st.sampled_from([0, 9, 19]),
         first_term=st.sampled_from([0, 7]),
         workers=st.integers(0, 4),
         started=st.booleans(),
@@ -246,7 +251,11 @@ class EngineMachine(RuleBasedStateMachine):
         workers: int,
         started: bool,
         processes: int,
+        more_in_async: int = 0,
     ) -> None:
+        if policy.mode == "async":
+            # Only a job of ten steps or more has a lead above `staleness`.
+            total += more_in_async
         policy = policy._replace(backup_workers=min(policy.backup_workers, shards - 1))
         self.engine = Engine(make_job(policy, shards, total), BUILT_IN, first_term)
         self.first_term = first_term
@@ -476,6 +485,12 @@ class EngineMachine(RuleBasedStateMachine):
             connected = sorted(self.model.connected)
             if connected:
                 self.act_of(connected[position % len(connected)], act)
+
+    @precondition(lambda self: self.model.training and self.model.connected and self.model.policy.mode == "async")
+    @rule(position=st.integers(0, len(NAMES) - 1))
+    def run_ahead(self, position: int) -> None:
+        """One worker takes enough steps in a row to use up its lead."""
+        self.act([(position, "work and pull")] * 6)
 
     def act_of(self, worker: str, act: str) -> None:
         match act:
@@ -745,8 +760,7 @@ class EngineMachine(RuleBasedStateMachine):
     def clocks_stay_within_the_bound(self) -> None:
         model = self.model
         clocks = [model.clock(s) for s in range(model.shards)]
-        bound = {"sync": 1, "ssp": model.highest_staleness + 1, "async": model.total}[model.policy.mode]
-        assert max(clocks) - min(clocks) <= bound
+        assert max(clocks) - min(clocks) <= model.allowed_lead(model.highest_staleness) + 1
         assert max(clocks) <= model.total
 
     @invariant()

@@ -104,8 +104,7 @@ def test_noisy_batches_usually_show_a_lack_of_progress_and_do_not_imitate_it() -
         ({"theta": (5.0, 5.0)}, "check that each step pulls θ"),
         ({"theta": (0.0, 1.0), "layers": 2}, "θ began as zeros"),
         ({"theta": (0.0, 1.0)}, "check that each step pulls θ"),
-        ({"mode": "async", "workers": 4, "momentum": 0.9}, "lower momentum=0.9, and then learning_rate=0.1: the mean"),
-        ({"mode": "async", "workers": 4}, "check that each step pulls θ"),
+        ({"mode": "async", "workers": 4, "momentum": 0.9}, "check that each step pulls θ"),
         ({"workers": 2, "momentum": 0.9}, "check that each step pulls θ"),
     ],
 )

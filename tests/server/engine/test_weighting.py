@@ -8,28 +8,8 @@ from random import Random
 import pytest
 
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.health import participation
-from paramserver.wire.job.methods import BUILT_IN
-from paramserver.wire.job.program import program_job
-from tests.support.server.engine import Cluster
-
-
-class Ranks(Cluster):
-    """The ranks of a program, which report a loss only if a test gives one."""
-
-    def finish(self, worker: str, loss: float = math.nan, samples: int = 1) -> list[ev.Effect]:
-        return super().finish(worker, loss, samples)
-
-
-def program(workers: int, **settings: object) -> Cluster:
-    """Return a program in training, with a worker for each rank that is named by its number."""
-    cluster = Ranks()
-    cluster.engine = Engine(program_job({"w": (1,)}, {}, workers, True, {"mode": "async", **settings}), BUILT_IN)
-    for rank in range(workers):
-        cluster.join(str(rank), allowed_shards=frozenset([rank]))
-    cluster.finish("0")
-    return cluster
+from tests.support.server.engine import Cluster, program
 
 
 def weights(cluster: Cluster, rank: int) -> list[float]:
@@ -148,7 +128,7 @@ def test_an_absent_rank_does_not_turn_the_target_loss_off_and_is_named(length: d
 
 
 def test_a_rank_that_takes_a_fifth_of_its_steps_alone_is_named_however_many_ranks_there_are() -> None:
-    cluster = program(4, steps=100)
+    cluster = program(4, steps=100, staleness=20)
     for step in range(120):
         for rank in "012":
             if step < 100:
@@ -160,7 +140,7 @@ def test_a_rank_that_takes_a_fifth_of_its_steps_alone_is_named_however_many_rank
 
 @pytest.mark.parametrize(("fast", "slow"), ["01", "10"])
 def test_a_rank_that_reaches_the_limit_with_the_last_update_is_named_as_training_alone(fast: str, slow: str) -> None:
-    cluster = program(2, steps=32)
+    cluster = program(2, steps=32, staleness=32)
     for step in range(32):
         if step >= participation.MIN_STEPS:
             cluster.finish(slow)
@@ -201,7 +181,7 @@ def test_a_job_warns_if_its_data_runs_out_before_its_updates() -> None:
 
 
 def test_a_rank_whose_data_has_run_out_is_not_missed() -> None:
-    cluster = program(2, steps=50)
+    cluster = program(2, steps=50, staleness=50)
     for step in range(50):
         cluster.finish("0", samples=int(step < 5))
     for _ in range(50):

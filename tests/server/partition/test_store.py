@@ -30,25 +30,33 @@ def late(shard: int, step: int, version: int, samples: int = 2) -> GradientHeade
     [{"name": "sgd"}, {"name": "ftrl", "l1": 0.01}, {"name": "adam"}],
     ids=lambda options: options["name"],
 )
-def test_staleness_scaling_divides_the_rate_by_one_plus_the_delay(options: dict[str, Any]) -> None:
+def test_staleness_scaling_shrinks_a_push_that_has_missed_a_whole_step(options: dict[str, Any]) -> None:
     layout = Layout([("w", (4,))], "float64")
     job = make_job(train={"mode": "async", "staleness_scaling": True, "dtype": "float64"}, optimizer=options)
     store = Store(job, BUILT_IN, layout, [np.ones(4)], total_steps=10)
     optimizer, theta = make_optimizer(job.optimizer), np.ones(4)
     state = optimizer.init(4, "float64")
-    for version, computed_at in enumerate([0, 0, 1, 0, 4], start=1):
-        gradient = np.array([1.0, -2.0, 0.5, 3.0]) * version
-        store.hold_vector(0, 2 * gradient)
-        store.apply(version, version, [late(0, version - 1, computed_at)])
-        freshness = 1 / (1 + version - 1 - computed_at)
-        rate = 0.1
-        if options["name"] == "ftrl":
-            gradient = gradient * freshness
-        else:
-            rate *= freshness
-        scratch = np.empty((optimizer.scratch_rows, 4))
-        optimizer.update(theta, gradient, state, StepInfo(version, rate), scratch)
-    np.testing.assert_allclose(store.theta, theta, rtol=1e-12)
+    # The delay and the factor of both pushes of each step.
+    steps = [((0, 1), (1, 1)), ((1, 1), (3, 2 / 4)), ((2, 2 / 3), (0, 1))]
+    for step, pushes in enumerate(steps, start=1):
+        mean = np.zeros(4)
+        for shard, (delay, factor) in enumerate(pushes):
+            version = 2 * step - 1 + shard
+            gradient = np.array([1.0, -2.0, 0.5, 3.0]) * version
+            store.hold_vector(shard, 2 * gradient)
+            store.apply(version, step, [late(shard, step - 1, version - 1 - delay)])
+            mean += factor * gradient / 2
+        optimizer.update(theta, mean, state, StepInfo(step, 0.1), np.empty((optimizer.scratch_rows, 4)))
+        np.testing.assert_allclose(store.theta, theta, rtol=1e-12)
+
+
+def test_staleness_scaling_divides_a_sum_with_plain_sgd_by_one_plus_the_delay() -> None:
+    job = make_job(train={"mode": "async", "staleness_scaling": True, "dtype": "float64", "reduce": "sum"})
+    store = Store(job, BUILT_IN, Layout([("w", (1,))], "float64"), [np.zeros(1)], total_steps=10)
+    for version in (1, 2, 3):
+        store.hold_vector(0, np.ones(1))
+        store.apply(version, version, [late(0, version - 1, 0)])
+    assert store.theta[0] == pytest.approx(-0.1 * (1 + 1 / 2 + 1 / 3), rel=1e-12)
 
 
 def test_without_delay_scaling_changes_no_bit() -> None:

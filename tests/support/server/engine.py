@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 from paramserver.server.engine import events as ev
@@ -9,6 +10,7 @@ from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, GradientHeader, Kind
 from paramserver.v1.paramserver_pb2 import ScoreSums
 from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.program import program_job
 from paramserver.wire.job.schema import Job
 
 LEASE_S = 10.0
@@ -115,4 +117,21 @@ def training(*workers: str, **how: Any) -> Cluster:
     cluster = Cluster(**how)
     cluster.join(*workers)
     cluster.to_training()
+    return cluster
+
+
+class Ranks(Cluster):
+    """The ranks of a program, which report a loss only if a test gives one."""
+
+    def finish(self, worker: str, loss: float = math.nan, samples: int = 1) -> list[ev.Effect]:
+        return super().finish(worker, loss, samples)
+
+
+def program(workers: int, **settings: object) -> Cluster:
+    """Return a program in training, by default in `async`, with a worker for each rank that is named by its number."""
+    cluster = Ranks()
+    cluster.engine = Engine(program_job({"w": (1,)}, {}, workers, True, {"mode": "async", **settings}), BUILT_IN)
+    for rank in range(workers):
+        cluster.join(str(rank), allowed_shards=frozenset([rank]))
+    cluster.finish("0")
     return cluster

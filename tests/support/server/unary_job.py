@@ -40,6 +40,8 @@ def refused(code: str, text: str = "") -> Iterator[None]:
 class UnaryJob:
     """The calls of all ranks of a job. By default, it has two ranks, w = (0, 0) and a learning rate of 1.
 
+    Outside `sync`, the pushes of several ranks are added up, unless `settings` has `reduce`.
+
     Args:
         settings: for `settings_json`.
         fields: of `CreateRequest`.
@@ -52,6 +54,8 @@ class UnaryJob:
         #: Replace it after a restart of the server.
         self.control = control
         self._fields = {"name": name, "init": {"w": tensor([0, 0])}, "workers": 2, "learning_rate": 1, **fields}
+        if fields.get("mode", "sync") != "sync" and self._fields["workers"] != 1:
+            settings = {"reduce": "sum", **(settings or {})}
         if settings is not None:
             self._fields["settings_json"] = json.dumps(settings)
 

@@ -19,12 +19,8 @@ STEPS_PER_DAY = 20
 IDS_PER_DAY = 200
 MAX_AGE_DAYS = 2
 
-#: These rows get the same gradient in every push, like the tensor `counted`, so their values count the updates.
+#: These rows get the same gradient in every push, like the tensor `counted`, so their values count the steps.
 COUNTED_KEYS = np.arange(-12, 0)
-
-
-def updates_per_step(mode: str) -> int:
-    return 1 if mode == "sync" else RANKS
 
 
 def main(address: str, rank: int, mode: str, steps: int) -> None:
@@ -39,7 +35,7 @@ def main(address: str, rank: int, mode: str, steps: int) -> None:
         mode=mode,
         optimizer="adagrad",
         learning_rate=1,
-        table_max_age=MAX_AGE_DAYS * STEPS_PER_DAY * updates_per_step(mode),
+        table_max_age=MAX_AGE_DAYS * STEPS_PER_DAY,
         # Only a clean stop or a backup saves the job.
         snapshot_every_s=3600,
         repeat=False,

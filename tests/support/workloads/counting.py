@@ -1,4 +1,7 @@
-"""A program whose θ counts its pushes: it starts at 0, each gradient is −1, and the learning rate is 1."""
+"""A program whose θ counts its pushes: it starts at 0, each gradient is −1, and the learning rate is 1.
+
+In `sync` it counts steps. In the other modes, the pushes of several workers are added up.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,8 @@ ONE = {"w": -np.ones(2)}
 
 def connect(address: str, name: str, **changes: Any) -> ps.Connection:
     arguments = {"init": {"w": np.zeros(2)}, "workers": 1, "rank": 0, "steps": 5, "learning_rate": 1, "timeout_s": 40}
+    if changes.get("mode", "sync") != "sync" and changes.get("workers", 1) > 1:
+        arguments["reduce"] = "sum"
     return ps.connect(address, name, **arguments | changes)
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from paramserver.server.partition.embeddings.rows import EmbeddingTable
@@ -39,8 +37,7 @@ class ModelledTable:
     def update(self, count: int = 50) -> None:
         self.version += 1
         keys = self.random_keys(count)
-        info: list[Any] = [0.1 if name == "learning_rate" else self.version for name in StepInfo._fields]
-        self.table.update(keys, self.rng.standard_normal((keys.size, 3), np.float32), StepInfo(*info))
+        self.table.update(keys, self.rng.standard_normal((keys.size, 3), np.float32), StepInfo(self.version, 0.1))
         self.rows.update(zip(keys.tolist(), self.table.read(keys).tolist(), strict=True))
         known = np.array([*self.rows])
         for key in known[self.table._store.find(known)[0] < 0].tolist():

@@ -113,15 +113,19 @@ def test_an_averaged_tensor_becomes_the_mean_of_its_values_after_the_local_steps
     np.testing.assert_allclose(result(Training(job).finish(at_once, at_once)), theta, rtol=1e-11)
 
 
-def test_in_async_each_local_update_is_applied_separately() -> None:
+def test_in_async_each_local_update_moves_theta_at_once_by_its_share_of_the_examples() -> None:
     job = make_job(
         {"learning_rate": 1.0}, mode="async", local_steps=3, local_update="difference", local_learning_rate=0.2
     )
     formula = Formula(job)
-    theta = formula.start
+    theta, examples = formula.start, {}
     for step in range(ROUNDS):
+        base, total = theta, np.zeros(2)
         for shard in range(SHARDS):
-            theta = formula.walk(theta, shard, step, 3, 0.2)[0]
+            own, _, examples[shard] = formula.walk(theta, shard, step, 3, 0.2)
+            total += examples[shard] * (own - theta)
+            # A shard that has not pushed yet counts as an average one.
+            theta = base + total / (SHARDS * np.mean([*examples.values()]))
     np.testing.assert_allclose(result(Training(job).finish(at_once)), theta, rtol=1e-12)
 
 

@@ -32,8 +32,8 @@ def test_the_stragglers_that_have_computed_longest_are_listed_first() -> None:
     assert (activity.name, activity.waits_for) == ("waits", ("w8", "w7", "w6", "w5"))
 
 
-def test_an_async_worker_never_waits_and_has_finished_at_the_end() -> None:
-    cluster = training("fast", "slow", shards=2, mode="async", steps=3)
+def test_an_async_worker_within_its_lead_does_not_wait_and_has_finished_at_the_end() -> None:
+    cluster = training("fast", "slow", shards=2, mode="async", steps=3, staleness=2)
     for step in range(3):
         assert activities(cluster.engine)["fast"].work == f"step {step}"
         cluster.finish("fast")

@@ -376,7 +376,7 @@ def test_all_sites_score_the_same_theta_once_in_each_epoch_and_training_resumes(
 
 
 def test_before_a_validation_the_job_waits_for_the_worker_whose_gradient_is_on_its_way() -> None:
-    sites = Federation(make_job(data=SCORED, mode="async"), *"abc").to_step(0)
+    sites = Federation(make_job(data=SCORED, mode="async", staleness=6), *"abc").to_step(0)
     while sites.engine.clocks[0] < 3:
         sites.act("a")
     sites.hanging = {"a"}

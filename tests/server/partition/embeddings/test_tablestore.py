@@ -42,9 +42,19 @@ def read(store: TableStore, keys: Array = KEYS) -> Array:
     return store.read(pb.PullRows(table=0), memoryview(keys.astype("<i8").tobytes()))
 
 
-@pytest.mark.parametrize("reduce", ["mean", "sum"])
-@pytest.mark.parametrize("train", [{"mode": "sync"}, {"mode": "async", "staleness_scaling": True}])
-@pytest.mark.parametrize(
+def store_of(job: Job, tables: TableStore) -> Store:
+    """Return a store without dense parameters. It divides the tables' pushes into rounds."""
+    return Store(job, BUILT_IN, Layout([], job.train.dtype), [], total_steps=9, tables=tables)
+
+
+def push(store: Store, version: int, gradient: GradientHeader, keys: Array, rows: Array) -> None:
+    assert store.tables is not None
+    store.hold_vector(gradient.shard, store.theta)
+    store.tables.hold(gradient.shard, [chunk_of({0: (keys, rows)})])
+    store.apply(version, (version + 2) // 3, [gradient])
+
+
+EVERY_KIND_OF_UPDATE = pytest.mark.parametrize(
     "optimizer",
     [
         {"name": "sgd"},
@@ -55,11 +65,15 @@ def read(store: TableStore, keys: Array = KEYS) -> Array:
     ],
     ids=["sgd", "adam", "ftrl", "clipped", "group"],
 )
+
+
+@pytest.mark.parametrize("reduce", ["mean", "sum"])
+@EVERY_KIND_OF_UPDATE
 def test_a_table_whose_rows_are_all_pushed_has_the_bits_of_a_dense_tensor(
-    optimizer: dict[str, Any], train: dict[str, Any], reduce: str
+    optimizer: dict[str, Any], reduce: str
 ) -> None:
     job = make_job(
-        train={"reduce": reduce, **train},
+        train={"reduce": reduce},
         optimizer={**optimizer, "schedule": "constant" if optimizer["name"] == "ftrl" else "cosine"},
     )
     tables = TableStore(job, {"t": TABLE}, total_steps=9)
@@ -67,7 +81,7 @@ def test_a_table_whose_rows_are_all_pushed_has_the_bits_of_a_dense_tensor(
     dense = Store(job, BUILT_IN, Layout([("t", first.shape)], "float32"), [first.ravel()], total_steps=9)
     rng = np.random.default_rng(0)
     for version in range(1, 9):
-        shards = range(3) if train["mode"] == "sync" else [version % 3]
+        shards = range(3)
         headers = [header(s, 4 + s, max(0, version - 1 - s)) for s in shards]
         for shard in reversed(shards):
             gradient = rng.standard_normal(first.shape).astype(np.float32)
@@ -77,6 +91,29 @@ def test_a_table_whose_rows_are_all_pushed_has_the_bits_of_a_dense_tensor(
         assert norm is None or norm > job.optimizer.clip_norm
         tables.apply(version, version, headers, norm)
     np.testing.assert_array_equal(read(tables), dense.layout.views(dense.theta)["t"])
+
+
+@pytest.mark.parametrize("reduce", ["mean", "sum"])
+@EVERY_KIND_OF_UPDATE
+def test_in_async_a_table_whose_rows_are_all_pushed_follows_a_dense_tensor_after_every_push(
+    optimizer: dict[str, Any], reduce: str
+) -> None:
+    job = make_job(
+        train={"reduce": reduce, "mode": "async", "staleness_scaling": True, "dtype": "float64"},
+        optimizer={**optimizer, "schedule": "constant" if optimizer["name"] == "ftrl" else "cosine"},
+    )
+    tables = TableStore(job, {"t": TABLE}, total_steps=9)
+    store, first = store_of(job, tables), read(tables)
+    dense = Store(job, BUILT_IN, Layout([("t", first.shape)], "float64"), [first.ravel()], total_steps=9)
+    rng = np.random.default_rng(0)
+    for version in range(1, 9):
+        shard = version % 3
+        late, gradient = header(shard, 4 + shard, max(0, version - 1 - 2 * shard)), rng.standard_normal(first.shape)
+        push(store, version, late, KEYS, gradient.copy())
+        dense.hold_vector(shard, gradient.ravel())
+        dense.apply(version, (version + 2) // 3, [late])
+        # Rows and dense tensors apply the factors of a push in a different order.
+        np.testing.assert_allclose(read(tables), dense.layout.views(dense.theta)["t"], rtol=0, atol=1e-15)
 
 
 @pytest.mark.parametrize("section", ["adam", "ftrl"])
@@ -91,17 +128,15 @@ def test_a_table_with_its_own_optimizer_follows_the_formula_with_delays_and_a_ch
         optimizer={"name": section, "warmup_steps": 4 * is_scheduled, "groups": [{"tensors": ["t"], **own}]},
     )
     tables = TableStore(job, {"t": TABLE}, total_steps=9)
-    first = read(tables)[0, 0].item()
-    gradients, rates = [], []
-    for version, gradient in enumerate(np.random.default_rng(0).normal(0, 3, 8).tolist(), start=1):
-        if version == 3:
-            tables.change_settings(job.with_changes({"learning_rate": 7.0}), version)
-        delay = (version - 1) % 3
-        tables.hold(0, [chunk_of({0: (KEYS[:1], np.full((1, 3), gradient))})])
-        tables.apply(version, version, [header(0, 1, version - 1 - delay)])
-        rate = own["learning_rate"] * (min(1, version / 4) if is_scheduled else 1)
-        gradients.append(gradient / (1 + delay) if case == "ftrl" else gradient)
-        rates.append(rate if case == "ftrl" else rate / (1 + delay))
+    store, first = store_of(job, tables), read(tables)[0, 0].item()
+    gradients = [0.0] * 8
+    for version, gradient in enumerate(np.random.default_rng(0).normal(0, 3, 3 * 8).tolist(), start=1):
+        if version == 5:
+            store.change_settings(job.with_changes({"learning_rate": 7.0}))
+        delay = (version - 1) % 5
+        push(store, version, header(0, 1, version - 1 - delay), KEYS[:1], np.full((1, 3), gradient))
+        gradients[(version - 1) // 3] += gradient * min(1, 3 / (1 + delay)) / 3
+    rates = [own["learning_rate"] * (min(1, step / 4) if is_scheduled else 1) for step in range(1, 9)]
     numbers = [range(1, 9)] if own["name"].startswith("adam") else []
     expected = SCALAR[own["name"]](first, OptimizerSection(**own), gradients, rates, *numbers)
     assert expected not in (0, first)

@@ -173,11 +173,11 @@ def test_several_servers_refuse_all_three_calls(cluster: Cluster) -> None:
 
 
 def test_create_accepts_updates_and_weighted_and_a_rank_may_have_no_data(control: Control) -> None:
-    job = UnaryJob(control, mode="async", updates=3, weighted=True).create()
+    job = UnaryJob(control, mode="async", updates=3, weighted=True, settings={"reduce": "mean"}).create()
     job.create(rank=1).step(0, [2, 2])
     job.step(1, samples=0)
     job.step(0, [2, 2])
     job.step(1, [2, 2])
     pulled = job.pull(0)
-    # The weights are 1/2, 1 while rank 1 has no data, and 1/2 times two updates.
-    assert (w_of(pulled), pulled.ended, pulled.reason) == ([-5, -5], True, "all 3 updates are complete")
+    # The weights are 1/2, 1 while rank 1 has no data, and 1/2 times two updates. Each push is half a step.
+    assert (w_of(pulled), pulled.ended, pulled.reason) == ([-2.5, -2.5], True, "all 3 updates are complete")

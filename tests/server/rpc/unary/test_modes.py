@@ -49,15 +49,17 @@ def test_a_pull_can_be_cancelled_and_repeated(control: Control) -> None:
 
 
 def test_in_async_a_push_is_applied_once_before_it_is_answered(control: Control) -> None:
-    job = UnaryJob(control, mode="async").create(rank=1)
+    job = UnaryJob(control, mode="async", settings={"reduce": "mean"}).create(rank=1)
     stale = job.pull(0)
     for count in range(1, 6):
         pulled = job.step(1, [1, 2], samples=4)
-        assert w_of(job.pull()) == [-count, -2 * count]
+        assert w_of(job.pull()) == [-count / 2, -count]
         assert not job.push(1, pulled, [1, 2]).counted
     assert job.push(0, stale, [10, 10]).counted
     pulled = job.pull(0)
-    assert (w_of(pulled), pulled.step, pulled.version) == ([-15, -20], 1, 6)
+    # The third step is the mean of four examples with (1, 2) and one with (10, 10).
+    assert w_of(pulled) == pytest.approx([-2 - 14 / 5, -4 - 18 / 5], rel=1e-14)
+    assert (pulled.step, pulled.version) == (1, 6)
 
 
 @pytest.mark.long
@@ -155,7 +157,8 @@ def test_plain_calls_get_the_warnings(control: Control) -> None:
 
 def test_in_async_a_stale_change_keeps_an_averaged_tensor_between_the_workers_values(control: Control) -> None:
     groups = [{"tensors": ["w"], "average": True}]
-    job = UnaryJob(control, workers=4, mode="async", init={"w": tensor([1, 0])}, settings={"groups": groups}).create()
+    settings = {"groups": groups, "reduce": "mean"}
+    job = UnaryJob(control, workers=4, mode="async", init={"w": tensor([1, 0])}, settings=settings).create()
     for rank, pulled in enumerate([job.pull(rank) for rank in range(3)]):
         assert job.push(rank, pulled, [1, -rank], samples=4).counted
     assert w_of(job.pull(0)) == [0, 1]
