@@ -57,6 +57,9 @@ def server_rate(model: Model, data: JobData, theta: Params, shard: int, square_s
     rows = _rows_per_batch(data) * job.data.shards
     # Momentum multiplies a gradient's total effect by 1 / (1 − momentum).
     factor = 1 / (1 - optimizer.momentum)
+    if train.weighted:
+        # A slow shard's gradient can count this many times.
+        factor *= train.staleness + 1
     if train.reduce == "sum":
         factor *= rows * train.local_steps
     if optimizer.name == "adagrad":

@@ -13,7 +13,7 @@ from paramserver.server.partition.embeddings.row_store import RowStore
 from paramserver.server.partition.embeddings.rows import EmbeddingTable
 from paramserver.server.partition.optimizers import StepInfo
 from paramserver.snapshots.parameters import ROUND_ARRAYS, STATE_PREFIX, Contents, TableVersion
-from paramserver.wire.tensors.embeddings import Keys
+from paramserver.wire.tensors.embeddings import Keys, put_rows
 from paramserver.wire.tensors.layout import Array
 
 _TOTAL = STATE_PREFIX + ROUND_ARRAYS[1]
@@ -40,22 +40,29 @@ class RoundRows:
         """Like `EmbeddingTable.update`, for a part of a step. `gradient` includes the part's weight."""
         part = info.part
         assert part is not None
-        store = self._store
+        store, table = self._store, self._table
+        in_table = table.prepare_update(keys, info.version)
         indices, absent = store.find(keys)
-        if absent.size:
-            indices[absent] = np.arange(store.count, store.count + absent.size)
-            new = keys[absent]
-            store.append({"keys": new, "rows": self._table.read(new), _TOTAL: np.zeros((), gradient.dtype)})
-        gradient += self._totals.gather(indices)
-        self._totals.put(indices, gradient)
+        # Most rows are new in their round, so only the others are read from it.
+        repeats = np.flatnonzero(indices >= 0)
+        bases = table.rows_at(in_table)
+        if repeats.size:
+            earlier = indices[repeats]
+            totals = self._totals.gather(earlier) + gradient.take(repeats, axis=0)
+            self._totals.put(earlier, totals)
+            put_rows(gradient, repeats, totals)
+            put_rows(bases, repeats, self._bases.gather(earlier))
+        new = absent if repeats.size else slice(None)
+        store.append({"keys": keys[new], "rows": bases[new], _TOTAL: gradient[new]})
         if part.is_last:
             keys, bases, gradient = (column.values[: store.count] for column in store.columns.values())
+            gradient *= part.scale
+            table.update(keys, gradient, info, bases)
             store.count = 0
             store.index.rebuild(store.keys.values, 0)
         else:
-            bases = self._bases.gather(indices)
-        gradient *= part.scale
-        self._table.update(keys, gradient, info, bases)
+            gradient *= part.scale
+            table.update_provisionally(in_table, gradient, info, bases)
 
     def contents(self) -> Contents:
         """Return a copy for a snapshot."""
