@@ -22,7 +22,7 @@ from contextlib import ExitStack
 from logging.handlers import BufferingHandler
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -72,16 +72,18 @@ def run_ranks(address: str, mode: str, ranks: range, workers: int, driver: Conne
         driver.recv()
 
     barrier = threading.Barrier(len(ranks), wait_for_driver)
-    # Rank r always pushes r + 1. In sync, an update is the mean of a round, and in async, each push is an update.
-    expected = -(STEPS + 1) * (workers + 1) / 2 * (1 if mode == "sync" else workers)
+    settings: dict[str, Any] = {"steps": STEPS + 1, "mode": mode, "learning_rate": 1.0, "reduce": "mean"}
+    if mode == "async":
+        # In so short a job, a rank could otherwise lead by only three steps.
+        settings["staleness"] = STEPS
+    # Rank r always pushes r + 1, and a step subtracts the mean of the pushes.
+    expected = -(STEPS + 1) * (workers + 1) / 2
 
     def run(rank: int) -> list[str]:
         init = {"w": np.zeros(SIZE)}
         gradient = {"w": np.full(SIZE, rank + 1.0)}
         try:
-            with ps.connect(
-                address, "many", init=init, workers=workers, rank=rank, steps=STEPS + 1, mode=mode, learning_rate=1.0
-            ) as server:
+            with ps.connect(address, "many", init=init, workers=workers, rank=rank, **settings) as server:
                 for step in server.steps():
                     if step in (0, STEPS):
                         barrier.wait()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,9 @@ from paramserver.wire.transport import shared_memory
 from paramserver.wire.transport.grpc_channels import open_channel
 
 _NAME = "kvstore"
+#: MXNet's `dist_async` applies each push in full. With SGD, so does a sum. With Adagrad, MXNet takes a step for each
+#: push, and paramserver one for the sum of a round.
+_REDUCE = {"sync": "mean", "async": "sum"}
 
 
 class ConnectWorker:
@@ -25,6 +29,7 @@ class ConnectWorker:
         # `connect` has no setting for the transport.
         shared_memory.AVAILABLE = system == "shm"
         settings: dict[str, Any] = {"mode": setup.mode, "optimizer": setup.optimizer, "learning_rate": LEARNING_RATE}
+        settings["reduce"] = _REDUCE[setup.mode]
         if setup.optimizer == "adagrad":
             settings |= {"epsilon": EPSILON, "initial_accumulator": 0.0}
         self._tables = [f"t{number}" for number in range(setup.tensors)]
@@ -70,6 +75,7 @@ class UnaryWorker:
         create = api.CreateRequest(
             name=_NAME, rank=rank, workers=setup.workers, mode=setup.mode, learning_rate=LEARNING_RATE, dtype="float32"
         )
+        create.settings_json = json.dumps({"reduce": _REDUCE[setup.mode]})
         _fill(create.init, first_theta(setup))
         self._stub.Create(create, wait_for_ready=True)
         self._pull()
