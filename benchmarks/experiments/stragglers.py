@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from matplotlib.figure import Figure
@@ -40,26 +40,21 @@ TARGET, LIMIT_S = 0.3, 5.0
 #: Pause between two pulls.
 LOOK_S = 0.01
 
+#: The best of 0.1, 0.2, 0.4, 0.8 and 1.6 in every mode, found in virtual time on alike shards.
+RATE = 0.8
 
-class Mode(NamedTuple):
-    """A policy with its best learning rate of 0.1, 0.2, 0.4, 0.8 and 1.6, found in virtual time on alike shards."""
-
-    train: dict[str, Any]
-    rate: float
-
-
-MODES = {
-    "sync": Mode({"mode": "sync"}, 0.8),
-    "sync, 1 backup worker": Mode({"mode": "sync", "backup_workers": 1}, 0.8),
-    "ssp, staleness 3": Mode({"mode": "ssp", "staleness": 3}, 0.2),
-    "async": Mode({"mode": "async"}, 0.2),
-    "async, max_delay 8": Mode({"mode": "async", "max_delay": 8}, 0.2),
+MODES: dict[str, dict[str, Any]] = {
+    "sync": {"mode": "sync"},
+    "sync, 1 backup worker": {"mode": "sync", "backup_workers": 1},
+    "ssp, staleness 3": {"mode": "ssp", "staleness": 3},
+    "async": {"mode": "async"},
+    "async, max_delay 8": {"mode": "async", "max_delay": 8},
 }
 CUTS: dict[str, float | None] = {"alike": None, "skewed": 0.1}
 
 
 def make_job(seed: int, mode: str, source: Path) -> Job:
-    """Return a job that runs until it is stopped."""
+    """Return a job that runs until it is stopped. It is so long that `async` never has to limit a shard's lead."""
     return Job.from_dict(
         {
             "task": {"use": "slow.py:SlowMlp", "options": {"seconds": STEP_S}},
@@ -70,8 +65,8 @@ def make_job(seed: int, mode: str, source: Path) -> Job:
                 "batch_size": 32,
                 "batch_of": "shard",
             },
-            "train": {"steps": 10**6, "seed": seed, **MODES[mode].train},
-            "optimizer": {"learning_rate": MODES[mode].rate},
+            "train": {"steps": 10**6, "seed": seed, **MODES[mode]},
+            "optimizer": {"learning_rate": RATE},
             "server": {"balance": "processes"},
         }
     )
@@ -153,9 +148,9 @@ def tell(rows: Sequence[Row]) -> list[str]:
         for cut in distinct(rows, "shards"):
             found = [spread(rows, value, mode=mode, shards=cut) for value in ("seconds", "updates")]
             cells += [each.text(digits) for each, digits in zip(found, (2, 0), strict=True) if each]
-        body.append([str(mode), f"{MODES[str(mode)].rate:g}", *cells])
+        body.append([str(mode), *cells])
     heads = [f"{cut} shards: {what}" for cut in distinct(rows, "shards") for what in ("seconds", "updates")]
-    return table(["mode", "rate", *heads], body)
+    return table(["mode", *heads], body)
 
 
 def draw(rows: Sequence[Row], figure: Figure) -> None:
