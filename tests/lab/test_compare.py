@@ -143,7 +143,7 @@ def test_no_run_inherits_the_state_of_another(tmp_path: Path, monkeypatch: pytes
 def test_methods_get_the_same_optimizer_unless_they_name_one() -> None:
     methods: dict[str, dict[str, Any]] = {
         "sync": {},
-        "async": {"mode": "async"},
+        "async": {"mode": "async", "learning_rate": 0.1},
         "adam": {"optimizer": "adam"},
         "too slow": {"workers": [9, 9]},
     }

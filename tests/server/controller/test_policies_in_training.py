@@ -44,16 +44,28 @@ def recorded(training: Training) -> list[ev.Apply]:
 
 
 def replay(job: Job, applied: list[ev.Apply]) -> dict[str, np.ndarray]:
-    """Replay the recorded updates in one process, computing each gradient at its recorded version."""
+    """Replay the recorded updates in one process, computing each gradient at its recorded version.
+
+    Outside `sync`, a step is as many updates as shards. Its missing gradients count as zero.
+    """
     _, computation = initialise(job)
     versions = [computation.initial(0)]
-    for update in applied:
-        total: dict[str, Any] = dict.fromkeys(versions[0], 0.0)
-        for c in update.gradients:
-            computed = shard_gradient(computation, versions[c.version], c.shard, c.step)
-            total = {name: total[name] + computed.samples * computed.arrays[name] for name in total}
-        samples = sum(c.samples for c in update.gradients)
-        versions.append({name: value - RATE * total[name] / samples for name, value in versions[-1].items()})
+    is_sync = job.train.mode == "sync"
+    updates_per_step = 1 if is_sync else SHARDS
+    earlier: dict[int, int] = {}
+    for first in range(0, len(applied), updates_per_step):
+        base = versions[-1]
+        total: dict[str, Any] = dict.fromkeys(base, 0.0)
+        examples: dict[int, int] = {}
+        for update in applied[first : first + updates_per_step]:
+            for c in update.gradients:
+                computed = shard_gradient(computation, versions[c.version], c.shard, c.step)
+                total = {name: total[name] + computed.samples * computed.arrays[name] for name in total}
+                examples[c.shard] = max(computed.samples, examples.get(c.shard, 0))
+            # A shard that is not in this step counts with its earlier examples, or else as an average one.
+            samples = sum(examples.values()) if is_sync else SHARDS * np.mean([*(earlier | examples).values()])
+            versions.append({name: value - RATE * total[name] / samples for name, value in base.items()})
+        earlier |= examples
     return versions[-1]
 
 
@@ -109,7 +121,7 @@ def test_every_step_counts_once_across_policy_switches(mode: str, changes: dict[
     names = [(c.shard, c.step) for update in applied for c in update.gradients]
     assert len(names) == len(set(names))
     assert_same(training.theta, replay(job, applied))
-    assert Job.from_json(training.controller.job.to_json()).policy == changes[max(changes)]
+    assert Job.from_json(training.controller.job.to_json()).policy == job.policy | changes[max(changes)]
     assert training.controller.submitted == job
 
 

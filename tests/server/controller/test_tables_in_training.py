@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -47,13 +48,18 @@ def tables(training: Training) -> dict[str, dict[int, list[float]]]:
     return found
 
 
-def reference_ftrl(job: Job) -> tuple[float, dict[int, float]]:
-    """FTRL logistic regression after McMahan et al. 2013, algorithm 1, on the mean gradient of a round."""
+def prepared(job: Job) -> GradientComputation:
     computation = GradientComputation(job, access=Access.unrestricted())
     stats = CollectedStats()
     for shard in range(SHARDS):
         stats.hold(*computation.shard_stats(shard))
     computation.data.prepare(*stats.combine(needs_moments=False))
+    return computation
+
+
+def reference_ftrl(job: Job) -> tuple[float, dict[int, float]]:
+    """FTRL logistic regression after McMahan et al. 2013, algorithm 1, on the mean gradient of a round."""
+    computation = prepared(job)
     alpha, l1 = job.optimizer.learning_rate, job.optimizer.l1
     # This z gives the model's first intercept.
     first = float(computation.initial(0)["b"][0])
@@ -113,10 +119,8 @@ def test_a_training_equals_one_process_with_a_dict_of_weights(job: Job) -> None:
     assert [row == [0.0] for row in found.values()].count(True) == zeros
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("mode", ["sync", "async"])
-def test_a_gradient_is_clipped_as_in_the_same_model_without_a_table(mode: str) -> None:
-    sections: dict[str, Any] = {"train": {"mode": mode}, "optimizer": {"name": "sgd", "l1": 0.0, "clip_norm": 0.05}}
+def test_a_gradient_is_clipped_as_in_the_same_model_without_a_table() -> None:
+    sections: dict[str, Any] = {"optimizer": {"name": "sgd", "l1": 0.0, "clip_norm": 0.05}}
     found = Training(make_job(**sections), access=Access.unrestricted()).finish(at_once)
     dense = (
         Training(of_task("logistic_regression", make_job(**sections)), access=Access.unrestricted())
@@ -130,6 +134,35 @@ def test_a_gradient_is_clipped_as_in_the_same_model_without_a_table(mode: str) -
     assert found.theta["b"] != pytest.approx(free.theta["b"], rel=1e-3)
     for key, row in tables(found)["w"].items():
         assert row[0] == pytest.approx(dense["w"][key], rel=1e-10)
+
+
+def test_in_async_the_total_of_a_round_is_clipped_and_a_push_moves_only_its_own_rows() -> None:
+    job = make_job(train={"mode": "async"}, optimizer={"name": "sgd", "l1": 0.0, "clip_norm": 0.05})
+    computation = prepared(job)
+    theta: dict[Any, float] = {"b": float(computation.initial(0)["b"][0])}
+    examples, clip_factors = {}, []
+    for step in range(12):
+        base, total = dict(theta), Counter[Any]()
+        for shard in range(SHARDS):
+            batch = computation.batch(shard, step)
+            pushed = Counter[Any]()
+            for i in range(batch.n):
+                own = slice(batch.x.indptr[i], batch.x.indptr[i + 1])
+                features = [*zip(batch.x.indices[own].tolist(), batch.x.data[own].tolist(), strict=True), ("b", 1.0)]
+                error = 1 / (1 + np.exp(-sum(theta.get(key, 0.0) * value for key, value in features))) - batch.y[i]
+                for key, value in features:
+                    pushed[key] += error * value
+            total.update(pushed)
+            examples[shard] = batch.n
+            samples = SHARDS * np.mean([*examples.values()])
+            clip_factors.append(min(1, 0.05 * samples / np.linalg.norm([*total.values()])))
+            # The last push of a round moves all rows of the round.
+            for key in total if shard == SHARDS - 1 else pushed:
+                theta[key] = base.get(key, 0.0) - job.optimizer.learning_rate * clip_factors[-1] * total[key] / samples
+    assert min(clip_factors) < 0.5
+    training = Training(job, access=Access.unrestricted()).finish(at_once)
+    found = {"b": training.theta["b"][0], **{key: row[0] for key, row in tables(training)["w"].items()}}
+    assert found == pytest.approx(theta, rel=1e-10)
 
 
 @pytest.mark.long

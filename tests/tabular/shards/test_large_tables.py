@@ -209,12 +209,21 @@ def test_mini_batches_learn_from_files_that_are_sorted_by_label(monkeypatch):
     assert not result.data.notes
 
 
-@pytest.mark.parametrize("settings", [{"mode": "async"}, {"local_steps": 4}, {"aggregate": "median"}])
+@pytest.mark.parametrize("settings", [{"local_steps": 4}, {"aggregate": "median"}])
 @pytest.mark.parametrize(("order", "difference"), [([], None), (["y"], "their labels"), (["c"], "column 'c'")])
 def test_methods_that_need_similar_shards_warn_of_sorted_files(settings, order, difference):
     write(make_rows().sort_values(order), files=4)
     notes = [note for note in train(epochs=1, **settings).data.notes if "differ in" in note]
     assert [f"differ in {difference}." in note for note in notes] == ([True] if difference else [])
+
+
+@pytest.mark.parametrize("order", ["y", "c"])
+def test_async_learns_from_sorted_files_as_well_as_sync_and_does_not_warn(order):
+    rows = make_rows().sort_values(order)
+    write(rows, files=4)
+    in_sync, in_async = (train(epochs=1, mode=mode) for mode in ("sync", "async"))
+    assert log_loss(rows.y, in_async.predict_proba(rows)) < log_loss(rows.y, in_sync.predict_proba(rows)) + 0.002
+    assert not [note for note in in_async.data.notes if "differ in" in note]
 
 
 def test_a_rare_class_that_fills_only_a_few_blocks_is_reported(monkeypatch):
