@@ -123,7 +123,7 @@ def problems(movielens: Path) -> dict[str, Problem]:
 
     text = "".join(page.read_text(encoding="utf-8") for page in sorted(ROOT.glob("docs/*.md"))).lower()
     windows = torch.tensor([LETTERS.find(each) + 1 for each in text]).unfold(0, CONTEXT + 1, CONTEXT)
-    letters = _split(windows[:, :-1], windows[:, 1:], 6400, 1000)
+    letters = _split(windows[:, :-1], windows[:, 1:], 12_800, 1000)
     images, labels = map(torch.from_numpy, load_digits(return_X_y=True))
     digits = _split(images.float().view(-1, 1, 8, 8) / 16, labels, 1216, 581)
     table = torch.from_numpy(np.loadtxt(movielens, np.int64))
@@ -134,12 +134,12 @@ def problems(movielens: Path) -> dict[str, Problem]:
     adam = {"optimizer": "adam", "learning_rate": 0.001, "groups": [rows]}
     rmsprop = {"optimizer": "rmsprop", "learning_rate": 0.002, "momentum": 0.5}
     return {
-        "transformer, AdamW: loss": Problem(Transformer, *letters, letter_loss, letter_loss, 16, 1, adamw),
+        "transformer, AdamW: loss": Problem(Transformer, *letters, letter_loss, letter_loss, 32, 1, adamw),
         "convnet, Nesterov: % wrong": Problem(
             convnet, *digits, functional.cross_entropy, percent_wrong, 64, 13, nesterov
         ),
         "MovieLens, Adagrad and Adam: RMSE": Problem(
             Ratings, *ratings, functional.mse_loss, root_mean_square, 1024, 4, adam
         ),
-        "LSTM, RMSprop: loss": Problem(Recurrent, *letters, letter_loss, letter_loss, 32, 1, rmsprop),
+        "LSTM, RMSprop: loss": Problem(Recurrent, *letters, letter_loss, letter_loss, 64, 1, rmsprop),
     }

@@ -25,7 +25,7 @@ from paramserver.server.partition.round_sum import GradientBlocks, Terms
 from paramserver.system.cores import usable_cores
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.optimizer_section import OptimizerSection
-from paramserver.wire.job.rounds import adds_pushes
+from paramserver.wire.job.rounds import adds_pushes, parts_per_step, step_of
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Ending
 from paramserver.wire.tensors import kernels
@@ -71,6 +71,8 @@ class Updater:
     ) -> None:
         self._has_tables = has_tables
         self._round_size = round_size
+        #: See `parts_per_step`.
+        self.parts = parts_per_step(job, round_size, has_tables)
         self._job = job
         self._methods = methods
         self._layout = layout
@@ -83,7 +85,7 @@ class Updater:
             optimizer = make_optimizer(job.optimizer, fuse)
         else:
             optimizer = custom_optimizer(methods.optimizer, job.optimizer.name)
-        self._optimizer = in_rounds(optimizer, job, round_size)
+        self._optimizer = in_rounds(optimizer, job, self.parts)
         self.state = self._optimizer.init(layout.size, layout.dtype)
         #: See `StepInfo.earlier_updates`.
         self.earlier_updates = 0
@@ -92,7 +94,7 @@ class Updater:
         #: The range of each block in the flat vector.
         self._block_ranges = [slice(start, min(start + block, layout.size)) for start in starts]
         #: For each block, the ranges of its parameter groups; empty if no group has separate settings.
-        self._group_ranges = group_ranges_by_block(job, layout, self._block_ranges, fuse, round_size)
+        self._group_ranges = group_ranges_by_block(job, layout, self._block_ranges, fuse, self.parts)
         self._uses_line_search = job.optimizer.uses_line_search
         self._needs_norm = needs_norm(job)
         #: Names of the averaged tensors on all servers.
@@ -117,7 +119,7 @@ class Updater:
     def change_settings(self, job: Job) -> None:
         """Use the learning rate of `job` from the next update on. The optimizer keeps its state."""
         self._job = job
-        self._group_ranges = group_ranges_by_block(job, self._layout, self._block_ranges, self._fuse, self._round_size)
+        self._group_ranges = group_ranges_by_block(job, self._layout, self._block_ranges, self._fuse, self.parts)
 
     def gradient(self, blocks: GradientBlocks, headers: Sequence[GradientHeader]) -> Array:
         """Combine the shards' gradients into one vector. For robust aggregation, each gradient is a term."""
@@ -176,7 +178,15 @@ class Updater:
             part: None if the update is a whole step.
         """
         info, scale, staleness = update_scalars(
-            self._job, self._total_steps, version, step, headers, self.earlier_updates, self._has_tables, part=part
+            self._job,
+            self._total_steps,
+            version,
+            step,
+            headers,
+            self.earlier_updates,
+            self._has_tables,
+            self._round_size,
+            part,
         )
         if self._uses_line_search:
             info = info._replace(loss=mean_loss(headers))
@@ -213,7 +223,7 @@ class Updater:
                 return gradient_norm
             blocks = [[gradient[place]] for place in self._block_ranges]
             scale = 1.0
-        sweeps = version % (SWEEP_INTERVAL * self._round_size) == 0
+        sweeps = version % (SWEEP_INTERVAL * self.parts) == 0
         self._update_blocks(theta, blocks, scale * staleness, info, sweeps)
         return gradient_norm
 
@@ -281,8 +291,9 @@ def update_scalars(
     headers: Sequence[GradientHeader],
     earlier_updates: int,
     has_tables: bool,
+    round_size: int,
+    part: Part | None,
     rule: OptimizerSection | None = None,
-    part: Part | None = None,
 ) -> tuple[StepInfo, float, float]:
     """Return the optimizer's step info, the `mean_scale`, and a factor for staleness.
 
@@ -293,7 +304,7 @@ def update_scalars(
     rate = learning_rate(job.optimizer, step, total_steps)
     scale = mean_scale(job, headers, has_tables)
     delay = version - 1 - min(header.version for header in headers)
-    number = earlier_updates + (version if part is None else -(-version // part.round.size))
+    number = earlier_updates + step_of(version, round_size)
     info = StepInfo(number, rate, delay=delay, seed=job.train.seed, earlier_updates=earlier_updates, part=part)
     # The weight of a part includes this factor.
     factor = staleness_factor(job, delay, 1) if part is None else 1.0

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from itertools import islice
 from typing import Any
 
 import grpc
@@ -98,6 +99,37 @@ def test_a_gradient_that_max_delay_refuses_has_no_part_in_the_round(address: str
         slow.pull(), slow.push({"w": 6.0}), next(slow_steps)
         assert ps.read(address, "late")["w"] == pytest.approx(-0.1 * (2 + (0.5 * 2 + 4)))
         fast.stop()
+
+
+def test_rounds_of_a_rank_without_data_are_no_sign_of_convergence(address: str) -> None:
+    settings: dict[str, Any] = {"init": {"w": 0.0}, "workers": 2, "mode": "async", "steps": 300, "tolerance": 1e-4}
+    with ExitStack() as stack:
+        busy, idle = (stack.enter_context(ps.connect(address, "idle", rank=rank, **settings)) for rank in (0, 1))
+        next(busy_steps := busy.steps()), busy.push({"w": 1.0}, loss=3.0), next(busy_steps)
+        for _ in islice(idle_steps := idle.steps(), 20):
+            idle.push(None)
+        assert next(idle_steps, None) == 20
+        busy.stop()
+
+
+def test_with_updates_a_rank_that_has_left_no_longer_counts(address: str) -> None:
+    settings: dict[str, Any] = {"init": {"w": 0.0}, "workers": 2, "mode": "async", "updates": 6}
+    with ps.connect(address, "left", rank=0, **settings) as stays:
+        with ps.connect(address, "left", rank=1, **settings) as leaves:
+            next(leaves.steps()), leaves.push({"w": 0.0}, samples=990)
+        for _ in stays.steps():
+            stays.push({"w": -1.0}, samples=10)
+        assert stays.pull()["w"] == pytest.approx(0.1 * (10 / 1000 + 2))
+
+
+@pytest.mark.parametrize("reduce", ["mean", "sum"])
+def test_the_ages_of_rows_count_steps(address: str, reduce: str) -> None:
+    settings = {"reduce": reduce, "table_max_age": 2, "has_gaps": False, **TABLES}
+    for mode in ("sync", "async"):
+        train(address, f"ages-{reduce}-{mode}", mode=mode, **settings)
+    sync, other = (ps.read(address, f"ages-{reduce}-{mode}") for mode in ("sync", "async"))
+    assert [*sync["t.keys"]] == [*other["t.keys"]]
+    assert [*sync["t.versions"]] == [*other["t.versions"]]
 
 
 def test_a_job_that_has_ended_in_the_middle_of_a_round_is_extended(address: str) -> None:

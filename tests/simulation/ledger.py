@@ -63,6 +63,8 @@ class Shape:
         #: The number of updates that make one step. Plain SGD needs no rounds outside sync, because the jobs add up.
         is_plain = not (self.momentum or job.optimizer.clip_norm)
         self.round_size = 1 if job.train.mode == "sync" or is_plain else self.shards
+        #: Rows count their ages in steps.
+        self.updates_per_step = 1 if job.train.mode == "sync" else self.shards
         self.parts = job.server.servers
         self.has_rows = bool(options.get("rows"))
         #: The most rows that one server may keep; 0 for no limit.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -20,7 +21,7 @@ class Row(NamedTuple):
 
     value: float = 0.0
     velocity: float = 0.0
-    #: The version of its last update; 0 if the table has no limit.
+    #: The step of its last update; 0 if the table has no limit.
     touched: int = 0
 
 
@@ -90,14 +91,13 @@ class Rows(NamedTuple):
         """Return the rows of a part after the updates of a round so far, of which the first made `first_version`."""
         is_complete = len(updates) == shape.round_size
         gradients: dict[int, float] = {}
-        touched: dict[int, int] = {}
-        for version, (named, weight) in enumerate(updates, first_version):
+        touched = math.ceil(first_version / shape.updates_per_step)
+        for named, weight in updates:
             for shard, step in named:
                 if shape.has_rows and shape.has_data(shard, step):
                     previous, key = key_of(shape, shard, max(step - 1, 0)), key_of(shape, shard, step)
                     gradients.setdefault(previous, 0.0)
                     gradients[key] = -weight
-                    touched[previous] = touched[key] = first_version + len(updates) - 1 if is_complete else version
         if not gradients:
             return self
         rows = dict(self.by_key)
@@ -106,7 +106,7 @@ class Rows(NamedTuple):
                 row = rows.get(key, Row())
                 velocity = row.velocity * shape.momentum + gradients[key]
                 kept = velocity * bool(shape.momentum) if is_complete else row.velocity
-                rows[key] = Row(row.value - velocity, kept, touched[key] * bool(shape.max_rows))
+                rows[key] = Row(row.value - velocity, kept, touched * bool(shape.max_rows))
         if not (is_complete and 0 < shape.max_rows < len(rows)):
             return Rows(rows, self.evicted)
         # A full table drops an eighth of its rows. It prefers the oldest, the least changed, and the lowest keys.

@@ -1,4 +1,7 @@
-"""Chooses which rows to keep when a table reaches its row or age limit. It needs ten bytes of memory per row."""
+"""Chooses which rows to keep when a table reaches its row or age limit. It needs ten bytes of memory per row.
+
+Here, a version is a step. Outside `sync`, all updates of a round have the same one.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,6 @@ from typing import NamedTuple
 import numpy as np
 
 from paramserver.server.partition.embeddings.column import private_array
-from paramserver.wire.limits import MAX_COUNT
 from paramserver.wire.tensors.layout import Array
 
 #: Number of sweeps for old rows per `max_age` steps. A full table also drops 1/`SWEEPS` of its rows.
@@ -29,8 +31,6 @@ class EvictionLimits(NamedTuple):
     max_rows: int = 0
     #: Steps without an update after which a row may be removed.
     max_age: int = 0
-    #: The number of versions in a step.
-    round_size: int = 1
 
     @property
     def is_set(self) -> bool:
@@ -52,12 +52,12 @@ def survivors(limits: EvictionLimits, version: int, touched: Array, tie_breakers
         tie_breakers: decide between rows of the same age, in this order. The last one has no ties.
     """
     is_full = 0 < limits.max_rows < touched.size
-    is_sweep_due = limits.max_age > 0 and version % (math.ceil(limits.max_age / SWEEPS) * limits.round_size) == 0
+    is_sweep_due = limits.max_age > 0 and version % math.ceil(limits.max_age / SWEEPS) == 0
     if not is_full and not is_sweep_due:
         return None
     is_recent = private_array(touched.shape, np.dtype(bool))
     if is_sweep_due:
-        np.greater_equal(touched, max(version - limits.max_age * limits.round_size, -MAX_COUNT), out=is_recent)
+        np.greater_equal(touched, version - limits.max_age, out=is_recent)
     else:
         is_recent[:] = True
     if not 0 < limits.max_rows < np.count_nonzero(is_recent):

@@ -56,7 +56,7 @@ def optimizer_of(
 
 
 def group_ranges_by_block(
-    job: Job, layout: Layout, blocks: Sequence[slice], fuse: bool, round_size: int
+    job: Job, layout: Layout, blocks: Sequence[slice], fuse: bool, parts: int
 ) -> list[list[GroupRange]]:
     """Return the group ranges of each block, or [] if all tensors have the same settings."""
     section = job.optimizer
@@ -71,7 +71,7 @@ def group_ranges_by_block(
         members = [*tensors]
         if id(group) not in by_group:
             optimizer, rate = optimizer_of(section, group, fuse)
-            by_group[id(group)] = optimizer and in_rounds(optimizer, job, round_size), rate
+            by_group[id(group)] = optimizer and in_rounds(optimizer, job, parts), rate
         ranges.append((members[0].place.start, members[-1].place.stop, by_group[id(group)]))
     stops = [stop for _, stop, _ in ranges]
     return [

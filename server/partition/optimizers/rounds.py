@@ -8,7 +8,7 @@ A *round* is N consecutive pushes, whichever shards they come from. N is the num
 `base` is θ at the beginning of the round, and `step` is the optimizer's ordinary update. Only the last push keeps the
 new state. So θ is always what the step of `sync` would give if the missing gradients were zero, and the learning rate,
 the momentum and the schedule mean the same in every mode. `embeddings.round_rows` does this for the rows of tables.
-Pushes of unequal size count by their examples; see `_mean_scale`.
+Pushes of unequal size count by their examples; see `_with_examples`.
 
 Warning: a gradient is still about one step old when it arrives. A rate that is barely stable in `sync` can diverge.
 """
@@ -25,6 +25,7 @@ import numpy.typing as npt
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.partition.optimizers.optimizer import Array, Optimizer, Part, State, StepInfo
 from paramserver.snapshots.parameters import ROUND_ARRAYS, Round
+from paramserver.wire.job.length import counts_updates
 from paramserver.wire.job.rounds import adds_pushes, is_linear
 from paramserver.wire.job.schema import Job
 
@@ -35,8 +36,9 @@ MAX_RESCALING = 1000
 def next_part(job: Job, before: Round, version: int, header: GradientHeader, weight: float, has_tables: bool) -> Part:
     """Return how the push that makes `version` counts. For `weight`, see `weighting`."""
     size = before.size
-    if (version - 1) % size == 0:
-        before = Round(size, before.examples)
+    place = (version - 1) % size
+    if not place:
+        before = Round(size, () if counts_updates(job) else before.examples)
     delay = version - 1 - header.version
     after = before._replace(delay=max(before.delay, delay // size))
     weight *= staleness_factor(job, delay, size)
@@ -47,33 +49,29 @@ def next_part(job: Job, before: Round, version: int, header: GradientHeader, wei
         scale = earlier_scale = 1 / size
     else:
         weight *= header.weight
-        after = _with_examples(after, header)
-        scale, earlier_scale = _mean_scale(after), _mean_scale(before)
+        # With `updates`, any N pushes are a step, and a shard may never push again.
+        after = _with_examples(after, place if counts_updates(job) else header.shard, header.weight)
+        scale, earlier_scale = after.scale, before.scale
     return Part(version, after, weight, scale, earlier_scale, is_empty=not header.samples)
 
 
-def _with_examples(before: Round, header: GradientHeader) -> Round:
-    examples = [*before.examples] or [None] * before.size
-    # A small second push must not make the shard's first one count more.
-    earlier = examples[header.shard] if header.shard in before.shards else None
-    examples[header.shard] = max(header.weight, earlier or 0)
-    return before._replace(examples=tuple(examples), shards=(*before.shards, header.shard))
-
-
-def _mean_scale(latest: Round) -> float:
-    """Return 1 divided by the examples in a step of all shards, as in `sync`.
+def _with_examples(before: Round, shard: int, count: float) -> Round:
+    """Add a push to a round of a mean, which divides by the examples in a step of all shards, as in `sync`.
 
     Dividing by the round's own examples would give a small shard a whole step if it makes all pushes of a round.
     A shard that has not pushed yet counts as an average one.
     """
-    arrived = math.fsum([latest.examples[shard] or 0 for shard in latest.shards])
-    if not arrived:
-        return 1.0
-    known = latest.size - latest.examples.count(None)
-    scale = known / math.fsum(filter(None, latest.examples)) / latest.size
-    if len(latest.shards) == latest.size:
-        return scale
-    return max(scale, 1 / arrived / (latest.size + MAX_RESCALING))
+    size = before.size
+    examples = [*before.examples] or [None] * size
+    # A small second push must not make the shard's first one count more.
+    earlier = examples[shard] if shard in before.shards else None
+    examples[shard] = max(count, earlier or 0)
+    shards = *before.shards, shard
+    arrived = before.arrived + count
+    scale = (size - examples.count(None)) / math.fsum(filter(None, examples)) / size if arrived else 1.0
+    if arrived and len(shards) < size:
+        scale = max(scale, 1 / arrived / (size + MAX_RESCALING))
+    return before._replace(examples=tuple(examples), shards=shards, arrived=arrived, scale=scale)
 
 
 def staleness_factor(job: Job, delay: int, round_size: int) -> float:
@@ -84,9 +82,9 @@ def staleness_factor(job: Job, delay: int, round_size: int) -> float:
     return min(1.0, round_size / (1 + delay)) if job.train.staleness_scaling else 1.0
 
 
-def in_rounds(optimizer: Optimizer, job: Job, round_size: int) -> Optimizer:
+def in_rounds(optimizer: Optimizer, job: Job, parts: int) -> Optimizer:
     """Return an optimizer whose updates are the parts of a step of this one. Its state has the `ROUND_ARRAYS` too."""
-    if round_size == 1:
+    if parts == 1:
         return optimizer
     inner_state: Any = type(optimizer.init(0, job.train.dtype))
     count = len(inner_state._fields)

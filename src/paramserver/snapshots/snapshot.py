@@ -27,7 +27,7 @@ from paramserver.snapshots.table_files import whole_theta
 from paramserver.system.mapped_files import Content, mapping_of, range_in
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, StateError, UnreadableFile
-from paramserver.wire.job.rounds import round_size
+from paramserver.wire.job.rounds import parts_per_step, round_size
 from paramserver.wire.job.schema import Changed, Job
 from paramserver.wire.job.states import Phase
 from paramserver.wire.limits import MAX_READABLE_HEADER_BYTES
@@ -307,7 +307,7 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
 
         state = groups["optimizer"]
         earlier_updates = int(record["earlier_updates"])
-        last_round = _round_of(record.get("round", Round()), round_size(job, bool(record["tables"])))
+        last_round = _round_of(record.get("round", Round()), round_size(job))
         parameters = Parameters(
             layout,
             flat("theta"),
@@ -317,7 +317,7 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
             best("former_best"),
             earlier_updates,
             last_round,
-            tables("round.table") if last_round.size > 1 else {},
+            tables("round.table") if parts_per_step(job, last_round.size, has_tables=True) > 1 else {},
         )
     return Snapshot(
         job_id=record["job_id"],
@@ -337,11 +337,11 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
 
 def _round_of(fields: Sequence[Any], usual_size: int) -> Round:
     """Return a stored round. A job that began before there were rounds has the size 1."""
-    size, examples, shards, delay = fields
+    size, examples, shards, arrived, scale, delay = fields
     examples = tuple(None if each is None else float(each) for each in examples)
     if size not in (1, usual_size) or len(examples) not in (0, size) or not {*shards} <= {*range(len(examples))}:
         raise ValueError("its round does not fit the job")
-    return Round(int(size), examples, tuple(map(int, shards)), int(delay))
+    return Round(int(size), examples, tuple(map(int, shards)), float(arrived), float(scale), int(delay))
 
 
 def _joined(tensors: Sequence[Array], dtype: np.dtype[Any]) -> Array:

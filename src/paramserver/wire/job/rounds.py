@@ -7,15 +7,22 @@ from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.schema import Job
 
 
-def round_size(job: Job, has_tables: bool = False) -> int:
-    """Return the number of updates of θ that make one step of a new job's optimizer.
+def round_size(job: Job) -> int:
+    """Return the number of updates of θ that make one step of a new job."""
+    return 1 if job.train.mode == "sync" else job.data.shards
 
-    Outside `sync`, this is the number of shards. It is 1 if plain SGD adds the pushes up, because their separate
-    updates are then the step of `sync` already.
+
+def parts_per_step(job: Job, round_size: int, has_tables: bool) -> int:
+    """Return the number of pushes that the optimizer has to treat as one step.
+
+    It is 1 if plain SGD adds the pushes up, because their separate updates are then the step of `sync` already.
     """
-    if job.train.mode == "sync" or (adds_pushes(job, has_tables) and is_linear(job)):
-        return 1
-    return job.data.shards
+    return 1 if adds_pushes(job, has_tables) and is_linear(job) else round_size
+
+
+def step_of(version: int, round_size: int) -> int:
+    """Return the number of the step to which the update that has made `version` belongs."""
+    return -(-version // round_size)
 
 
 def adds_pushes(job: Job, has_tables: bool) -> bool:
