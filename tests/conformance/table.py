@@ -87,6 +87,8 @@ WORDS = {
     "task": {"use": "tests.support.workloads.sparse_tasks:TwoTables", "options": {}},
     "data": {"source": "tests.support.workloads.sparse_tasks:words", "batch_size": 16},
 }
+#: With `WORDS`, the loss then falls clearly in so few steps. Otherwise a program outside `sync` ends with a warning.
+FAST = {"learning_rate": 1.0}
 CLICKS = {
     "task": {"use": "sparse_logistic_regression", "options": {}},
     "data": {
@@ -219,7 +221,7 @@ FEATURES = [
     rounds("tables-forgetting", **WORDS, server={"table_max_age": 3}),
     rounds("tables-clipped", **WORDS, optimizer={"name": "rmsprop", "momentum": 0.5, "clip_norm": 0.05}),
     rounds("tables-int8", **WORDS, optimizer={"momentum": 0.9}, wire={"push": "int8", "pull": "bf16"}),
-    in_order("async-tables", **WORDS, train={"mode": "async"}, optimizer={"name": "ftrl", "l1": 0.003}),
+    in_order("async-tables", **WORDS, train={"mode": "async"}, optimizer={"name": "ftrl", "l1": 0.003, **FAST}),
     in_turns("tables-delays", 0, 0, 1, sections={**WORDS, "optimizer": {"name": "adam"}}, staleness_scaling=True),
     rounds("hashed-ftrl", **CLICKS, optimizer={"name": "ftrl", "l1": 0.003}),
     rounds(
@@ -326,7 +328,14 @@ FEATURES = [
     in_turns("weighted-delays", 0, 0, 1, weighted=True),
     in_order("updates", train={"mode": "async"}, optimizer={"schedule": "cosine"})._replace(counts_updates=True),
     in_order("updates-log", train={"mode": "async"}, server={"durability": "log"})._replace(counts_updates=True),
-    in_order("updates-tables", **WORDS, train={"mode": "async"})._replace(counts_updates=True),
+    # Its batches are equal. Otherwise the reference, which has `steps`, would weight the pushes of a round differently.
+    in_order(
+        "updates-tables",
+        task=WORDS["task"],
+        data={**WORDS["data"], "batch_size": 15},
+        train={"mode": "async"},
+        optimizer=FAST,
+    )._replace(counts_updates=True),
 ]
 
 #: Features that several servers refuse, with the message.
