@@ -22,7 +22,7 @@ from paramserver.wire.job.schema import Job
 
 #: The losses of this many updates are kept from each end of the training.
 WINDOW = 100
-#: A job with fewer losses is not judged.
+#: A job with fewer losses or steps is not judged.
 MIN_LOSSES = 20
 #: A larger loss is left out, because sums of such losses could overflow.
 MAX_LOSS = 1e150
@@ -94,7 +94,7 @@ class LossTrend:
         """Return a warning if the loss has not fallen; empty if it has, or if the losses do not tell."""
         has_moved = _has_theta_moved(engine.job, growth, engine.step)
         losses = self._compare(has_moved)
-        if losses is None:
+        if losses is None or engine.step < MIN_LOSSES:
             return ""
         # The last updates may all come from a slow rank whose data has a higher loss.
         limit = losses.first - RANK_FALL * abs(losses.first)

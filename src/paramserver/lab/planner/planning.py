@@ -17,7 +17,6 @@ from paramserver.lab.trials.table import as_cell, as_table
 from paramserver.lab.trials.trial import Trial
 from paramserver.launch.local.cluster import check_counts
 from paramserver.models.loading.access import Access
-from paramserver.models.loading.model_names import load_model
 from paramserver.models.loading.start_guard import check_may_start
 from paramserver.server.engine.health.result_warnings import DIVERGED
 from paramserver.system.cores import usable_cores
@@ -185,8 +184,8 @@ class _Trials:
         changes = for_workers(self._job, workers)
         if recipe:
             changes = {**changes, **RECIPES[recipe](with_changes(self._job, changes))}
-            if _uses_learn(self._job) or self._job.optimizer.limit_rate:
-                # Such a job adapts its own steps to the mode and the shards.
+            if self._job.optimizer.limit_rate:
+                # Such a job adapts its own rate to the curvature.
                 changes = {name: value for name, value in changes.items() if not name.endswith("learning_rate")}
         title = _title(workers)
         set_up = SetUp(f"{title}, {recipe}" if recipe else title, workers, recipe, changes)
@@ -221,14 +220,6 @@ class _Trials:
         # Check again that the server is free: another job may have started since the last trial.
         _count_available_workers(self._server)
         return run_in_real_time(title, job, limit_s, server=self._server)
-
-
-def _uses_learn(job: Job) -> bool:
-    """Return whether the model takes the local steps itself, with its method `learn`."""
-    if not job.train.uses_local_steps:
-        return False
-    model = load_model(job.task.use, job.task.options, Access.unrestricted(job.folder))
-    return hasattr(model, "learn")
 
 
 def _title(workers: int) -> str:
