@@ -87,7 +87,7 @@ WORDS = {
     "task": {"use": "tests.support.workloads.sparse_tasks:TwoTables", "options": {}},
     "data": {"source": "tests.support.workloads.sparse_tasks:words", "batch_size": 16},
 }
-#: With `WORDS`, the loss then falls clearly in so few steps. Otherwise a program outside `sync` ends with a warning.
+#: With `WORDS`, the loss then falls clearly in so few steps.
 FAST = {"learning_rate": 1.0}
 CLICKS = {
     "task": {"use": "sparse_logistic_regression", "options": {}},

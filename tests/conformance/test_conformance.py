@@ -32,7 +32,7 @@ from threadpoolctl import threadpool_limits
 
 from paramserver.pull_push.connection import Connection
 from paramserver.server.engine.engine import Engine
-from paramserver.server.engine.health.result_warnings import LOSS_NOT_FALLEN, NO_BETTER_THAN_CONSTANT
+from paramserver.server.engine.health.result_warnings import NO_BETTER_THAN_CONSTANT
 from paramserver.server.jobs import followers
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.repartition import repartition
@@ -157,9 +157,6 @@ def reference(number: int, is_program: bool = False) -> Outcome:
     reason = f"all {engine.version} updates are complete" if counts_updates else engine.reason
     if is_program:
         reason = reason.removesuffix(f", but {NO_BETTER_THAN_CONSTANT}")
-        # The loss of a tally is always 1. In `sync`, it has too few updates to be judged.
-        if feature.name.startswith("tally") and controller.job.train.mode != "sync":
-            reason += f", but {LOSS_NOT_FALLEN}"
     return Outcome(
         *(engine.phase, reason, engine.version, tuple(engine.clocks), engine.samples, loss),
         tuple(sorted(engine.staleness.items())),

@@ -349,8 +349,8 @@ def test_a_rank_of_another_job_takes_no_part_and_does_not_claim_the_result(start
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ('steps=5, mode="async"', 10),
-        ('updates=7, mode="async"', 7),
+        ('steps=5, mode="async", reduce="sum"', 10),
+        ('updates=7, mode="async", reduce="sum"', 7),
         ('steps=5, rank=None, workers=3, reduce="sum"', 15),
         ('steps=5, name="mine"', 5),
     ],

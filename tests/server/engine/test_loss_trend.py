@@ -123,6 +123,12 @@ def test_any_loss_is_judged_if_theta_has_not_moved(losses: list[float]) -> None:
     assert warning_after(losses, gradient=0.0)
 
 
+@pytest.mark.parametrize("mode", ["sync", "async"])
+@pytest.mark.parametrize("steps", [19, 20])
+def test_every_mode_needs_the_same_number_of_steps_to_be_judged(mode: str, steps: int) -> None:
+    assert bool(warning_after([1.0] * 4 * steps, workers=4, mode=mode)) == (steps == 20)
+
+
 def test_a_rank_with_harder_data_does_not_hide_the_gain_of_another() -> None:
     losses = [*np.linspace(3, 0.5, 20), *[8.0] * 200]
     assert not warning_after(losses, workers=2, ranks=[0] * 20 + [1] * 200, mode="async")
