@@ -35,7 +35,7 @@ class Problem(NamedTuple):
     settings: dict[str, Any]
 
 
-class Transformer(nn.Module):
+class Transformer(nn.Module):  # type: ignore[misc]
     """Predicts the next letter."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class Transformer(nn.Module):
         return self.head(x)
 
 
-class Recurrent(nn.Module):
+class Recurrent(nn.Module):  # type: ignore[misc]
     """Predicts the next letter."""
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ class Recurrent(nn.Module):
         return self.head(self.memory(self.letters(text))[0])
 
 
-class Ratings(nn.Module):
+class Ratings(nn.Module):  # type: ignore[misc]
     """Predicts a rating from the product of a user's and a film's row, and from a small network on both."""
 
     def __init__(self) -> None:

@@ -27,11 +27,9 @@ def train(
     model = problem.model()
     loader = DataLoader(TensorDataset(*problem.training), problem.batch, shuffle=True)
     step_s = 0.0 if mode == "sync" else STEP_S_PER_RANK * workers * SLOWNESS ** (rank / (workers - 1))
-    place = {"address": address, "name": f"{title[:4]}-{mode}-{seed}-{workers}", "workers": workers}
+    settings = problem.settings | {"name": f"{title[:4]}-{mode}-{seed}-{workers}", "workers": workers, "rank": rank}
     start.wait()
-    with paramserver.torch.connect(
-        model, loader, epochs=problem.epochs, rank=rank, mode=mode, **place, **problem.settings
-    ) as run:
+    with paramserver.torch.connect(model, loader, epochs=problem.epochs, address=address, mode=mode, **settings) as run:
         for _ in run.epochs():
             for inputs, labels in run.batches():
                 due = time.monotonic() + step_s
