@@ -27,7 +27,7 @@ def train(
     model = problem.model()
     loader = DataLoader(TensorDataset(*problem.training), problem.batch, shuffle=True)
     step_s = 0.0 if mode == "sync" else STEP_S_PER_RANK * workers * SLOWNESS ** (rank / (workers - 1))
-    settings = problem.settings | {"name": f"{title[:4]}-{mode}-{seed}-{workers}", "workers": workers, "rank": rank}
+    settings = dict(problem.settings, name=f"{title[:4]}-{mode}-{seed}-{workers}", workers=workers, rank=rank)
     start.wait()
     with paramserver.torch.connect(model, loader, epochs=problem.epochs, address=address, mode=mode, **settings) as run:
         for _ in run.epochs():

@@ -17,6 +17,9 @@ from tests.chaos.history.scenario import FILE_FAULTS, JOBS, RANKS, RESOURCE_FAUL
 Block = Mapping[str, Any]
 ByKind = Mapping[str, list[Event]]
 
+#: No rank leads by more in async: the default staleness, or a tenth of the steps.
+ASYNC_LEAD = max(3, MAX_STEPS // 10)
+
 
 def violations(scenario: Scenario, history: Sequence[Event]) -> list[str]:
     """Return a description of each broken guarantee."""
