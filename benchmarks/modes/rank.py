@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 from threading import Barrier
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, TensorDataset
@@ -27,9 +28,11 @@ def train(
     model = problem.model()
     loader = DataLoader(TensorDataset(*problem.training), problem.batch, shuffle=True)
     step_s = 0.0 if mode == "sync" else STEP_S_PER_RANK * workers * SLOWNESS ** (rank / (workers - 1))
-    settings = dict(problem.settings, name=f"{title[:4]}-{mode}-{seed}-{workers}", workers=workers, rank=rank)
+    place: dict[str, Any] = {"name": f"{title[:4]}-{mode}-{seed}-{workers}", "workers": workers, "rank": rank}
     start.wait()
-    with paramserver.torch.connect(model, loader, epochs=problem.epochs, address=address, mode=mode, **settings) as run:
+    with paramserver.torch.connect(
+        model, loader, epochs=problem.epochs, address=address, mode=mode, **place, **problem.settings
+    ) as run:
         for _ in run.epochs():
             for inputs, labels in run.batches():
                 due = time.monotonic() + step_s

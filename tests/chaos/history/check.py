@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from tests.chaos.history.events import Event
-from tests.chaos.history.scenario import FILE_FAULTS, JOBS, RANKS, RESOURCE_FAULTS, STALENESS, Scenario
+from tests.chaos.history.scenario import FILE_FAULTS, JOBS, MAX_STEPS, RANKS, RESOURCE_FAULTS, STALENESS, Scenario
 
 Block = Mapping[str, Any]
 ByKind = Mapping[str, list[Event]]
