@@ -142,7 +142,9 @@ def test_a_staleness_aware_rate_is_smaller_for_older_gradients() -> None:
     # Without delays, both are plain gradient descent.
     np.testing.assert_array_equal(train(1, **AWARE), plain)
     # The slow worker's first gradient misses 12 pushes, or three steps. That halves the last of the four steps.
-    np.testing.assert_allclose(train(1, mode="async", **AWARE) - start, (plain - start) * 3.5 / 4, rtol=1e-4)
+    np.testing.assert_allclose(
+        train(1, mode="async", staleness=3, **AWARE) - start, (plain - start) * 3.5 / 4, rtol=1e-4
+    )
 
 
 @pytest.mark.long

@@ -127,7 +127,9 @@ def test_settings_that_do_not_fit_are_refused_by_name(settings: dict[str, Any], 
         ps.train("linear_regression", houses(0, 100), mode="async", workers=0, **settings)
 
 
-@pytest.mark.parametrize("settings", [{"mode": "ssp"}, {"mode": "async", "max_seconds": 20}, {"mode": "async"}])
+@pytest.mark.parametrize(
+    "settings", [{"mode": "ssp"}, {"mode": "async", "max_seconds": 20}, {"mode": "async", "staleness": 3}]
+)
 def test_the_loss_is_that_of_the_returned_parameters(settings: dict[str, Any]) -> None:
     x, y = load_digits(return_X_y=True)
     shards = [(x[rows], y[rows]) for rows in (y < 4, (y >= 4) & (y < 8), y >= 8)]
@@ -190,14 +192,16 @@ def test_a_job_ends_without_its_final_loss_if_a_shard_stays_away() -> None:
 
 
 def test_a_simulated_job_that_ends_far_above_its_first_loss_says_once_that_it_diverged() -> None:
-    result = ps.simulate("linear_regression", houses(0, 600), mode="async", learning_rate=1.2, steps=10, workers=4)
+    result = ps.simulate(
+        "linear_regression", houses(0, 600), mode="async", staleness=3, learning_rate=1.2, steps=10, workers=4
+    )
     assert "the run diverged" in result.reason
     assert sum("has risen" in note for note in result.data.notes) == 1
 
 
 def test_a_job_that_diverges_before_every_shard_has_pushed_says_so() -> None:
     with pytest.raises(ps.JobFailed, match=r"the run diverged: the loss has risen from 2\."):
-        ps.train("mlp", load_digits(return_X_y=True), mode="async", learning_rate=1.0, epochs=3, workers=0)
+        ps.train("mlp", load_digits(return_X_y=True), mode="async", learning_rate=3.0, epochs=3, workers=0)
 
 
 def test_validations_follow_the_step_of_a_weighted_job_even_if_shard_0_is_slow() -> None:

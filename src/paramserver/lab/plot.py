@@ -128,9 +128,9 @@ def plot_staleness(
         With three equally fast workers in `async`, nearly every gradient is two updates old.
 
         >>> import paramserver as ps
-        >>> result = ps.simulate("linear_regression", "builtin:linear", workers=3, mode="async", steps=10)
+        >>> result = ps.simulate("linear_regression", "builtin:linear", workers=3, mode="async", steps=200)
         >>> result.staleness
-        {0: 1, 1: 1, 2: 28}
+        {0: 9, 1: 9, 2: 582}
         >>> figure = ps.plot_staleness(result)
 
     Args:
