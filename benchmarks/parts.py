@@ -19,6 +19,7 @@ from paramserver.server.partition.embeddings.row_sums import RowChunk
 from paramserver.server.partition.embeddings.tablestore import TableStore
 from paramserver.server.partition.round_sum import GradientValues
 from paramserver.server.partition.store import Store
+from paramserver.system.linux.malloc import keep_freed_memory
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.program import layout_of, program_job, tables_of
 from paramserver.wire.tensors.embeddings import Table
@@ -86,6 +87,8 @@ def main() -> None:
     parser.add_argument("--write", action="store_true", help=f"update docs/{PAGE.name}")
     chosen = parser.parse_args()
     where = environment()
+    # As in a server.
+    keep_freed_memory()
     row_kernels.loader.allow()
     body = [[name, *compare(False, settings), *compare(True, settings)] for name, settings in OPTIMIZERS.items()]
     head = ["optimizer", "dense: whole step, ms", "part, ms", "rows: whole step, ms", "part, ms"]

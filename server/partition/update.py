@@ -249,7 +249,7 @@ class Updater:
                             _to_change(summed[group_range.place], block[group_range.place], info.delay)
                         group_range.update(block, summed, state, info, scratch)
                 elif update_by_terms is not None:
-                    update_by_terms(block, terms, scale, state, info)
+                    update_by_terms(block, terms, scale, state, info, scratch)
                 else:
                     _add_up(terms, scale, summed)
                     optimizer.update(block, summed, state, info, scratch)

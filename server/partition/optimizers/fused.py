@@ -6,6 +6,8 @@ same.
 
 SGD also sums and scales the last two gradients in the same pass. Adam does not: with that many vectors, the compiler
 would stop checking them for overlap and would not use SIMD.
+
+A kernel either updates θ and the state `in_place`, or gives the `Optimizer.preview` of a `base`.
 """
 
 from __future__ import annotations
@@ -33,13 +35,12 @@ def fused_momentum(momentum: float, nesterov: bool, weight_decay: float) -> Opti
             kernel(adds, np.dtype(dtype))
         return unfused.init(size, dtype)
 
-    def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
-        update_by_terms(theta, [gradient], 1.0, state, step)
-
-    def update_by_terms(theta: Array, terms: Sequence[Array], scale: float, state: State, step: StepInfo) -> None:
+    def run(theta: Array, base: Array, terms: Sequence[Array], scale: float, state: State, step: StepInfo) -> None:
         scalar = theta.dtype.type
         kernel(len(terms) == 2, theta.dtype)(
             theta,
+            base,
+            base is theta,
             terms[0],
             terms[-1],
             scalar(scale),
@@ -49,7 +50,14 @@ def fused_momentum(momentum: float, nesterov: bool, weight_decay: float) -> Opti
             scalar(step.learning_rate),
         )
 
-    return Optimizer(init, update, scratch_rows=0, update_by_terms=update_by_terms, is_compiled=True)
+    return Optimizer(
+        init,
+        lambda theta, gradient, state, step, _: run(theta, theta, [gradient], 1.0, state, step),
+        scratch_rows=0,
+        update_by_terms=lambda theta, terms, scale, state, step, _: run(theta, theta, terms, scale, state, step),
+        preview=lambda theta, base, gradient, scale, state, step: run(theta, base, [gradient], scale, state, step),
+        is_compiled=True,
+    )
 
 
 def fused_adam(beta1: float, beta2: float, epsilon: float, weight_decay: float, decoupled: bool) -> Optimizer:
@@ -61,12 +69,15 @@ def fused_adam(beta1: float, beta2: float, epsilon: float, weight_decay: float, 
         kernel(np.dtype(dtype))
         return unfused.init(size, dtype)
 
-    def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
+    def run(theta: Array, base: Array, gradient: Array, scale: float, state: State, step: StepInfo) -> None:
         scalar = theta.dtype.type
         rate, corrected_epsilon = bias_correction(step, beta1, beta2, epsilon)
         kernel(theta.dtype)(
             theta,
+            base,
+            base is theta,
             gradient,
+            scalar(scale),
             state.mean,
             state.square,
             scalar(beta1),
@@ -78,7 +89,13 @@ def fused_adam(beta1: float, beta2: float, epsilon: float, weight_decay: float, 
             scalar(1.0 - step.learning_rate * weight_decay if decoupled else weight_decay),
         )
 
-    return Optimizer(init, update, scratch_rows=0, is_compiled=True)
+    return Optimizer(
+        init,
+        lambda theta, gradient, state, step, _: run(theta, theta, gradient, 1.0, state, step),
+        scratch_rows=0,
+        preview=run,
+        is_compiled=True,
+    )
 
 
 def finite_check(dtype: np.dtype[Any]) -> Callable[[Array], bool]:
@@ -125,6 +142,8 @@ def _momentum_kernel(nesterov: bool, decay: bool, adds: bool, dtype: np.dtype[An
 
     def kernel(
         theta: Array,
+        base: Array,
+        in_place: bool,
         first: Array,
         second: Array,
         scale: Any,
@@ -134,23 +153,25 @@ def _momentum_kernel(nesterov: bool, decay: bool, adds: bool, dtype: np.dtype[An
         rate: Any,
     ) -> None:
         for i in range(theta.size):
+            w = theta[i] if in_place else base[i]
             g = first[i]
             if adds:
                 g = g + second[i]
             g = g * scale
             if decay:
-                g = g + theta[i] * weight_decay
+                g = g + w * weight_decay
             v = velocity[i] * momentum + g
-            velocity[i] = v
+            if in_place:
+                velocity[i] = v
             if nesterov:
-                theta[i] = theta[i] - (g + v * momentum) * rate
+                theta[i] = w - (g + v * momentum) * rate
             else:
-                theta[i] = theta[i] - v * rate
+                theta[i] = w - v * rate
 
     scalar = numba.from_dtype(dtype)
     writable = numba.types.Array(scalar, 1, "C")
     read_only = _read_only_type(scalar)
-    return compiled(kernel, writable, read_only, read_only, scalar, writable, scalar, scalar, scalar)
+    return compiled(kernel, writable, read_only, numba.boolean, read_only, read_only, scalar, writable, *[scalar] * 3)
 
 
 @lru_cache
@@ -159,7 +180,10 @@ def _adam_kernel(coupled: bool, decoupled: bool, dtype: np.dtype[Any]) -> Callab
 
     def kernel(
         theta: Array,
+        base: Array,
+        in_place: bool,
         gradient: Array,
+        scale: Any,
         mean: Array,
         square: Array,
         beta1: Any,
@@ -171,18 +195,20 @@ def _adam_kernel(coupled: bool, decoupled: bool, dtype: np.dtype[Any]) -> Callab
         decay: Any,
     ) -> None:
         for i in range(theta.size):
-            w = theta[i]
-            g = gradient[i]
+            w = theta[i] if in_place else base[i]
+            g = gradient[i] * scale
             if coupled:
                 g = g + w * decay
             v = square[i] * beta2 + g * g * one_minus_beta2
             m = mean[i] * beta1 + g * one_minus_beta1
-            square[i] = v
-            mean[i] = m
+            if in_place:
+                square[i] = v
+                mean[i] = m
             if decoupled:
                 w = w * decay
             theta[i] = w - m / (np.sqrt(v) + epsilon) * rate
 
     scalar = numba.from_dtype(dtype)
     writable = numba.types.Array(scalar, 1, "C")
-    return compiled(kernel, writable, _read_only_type(scalar), writable, writable, *[scalar] * 7)
+    read_only = _read_only_type(scalar)
+    return compiled(kernel, writable, read_only, numba.boolean, read_only, scalar, writable, writable, *[scalar] * 7)

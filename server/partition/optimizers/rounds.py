@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 from collections import namedtuple
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -96,43 +97,63 @@ def in_rounds(optimizer: Optimizer, job: Job, parts: int) -> Optimizer:
     def init(size: int, dtype: npt.DTypeLike) -> State:
         return whole_state(*optimizer.init(size, dtype), *(np.full(size, 0, dtype) for _ in own_fields))
 
-    def update(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
+    def add_to_total(
+        theta: Array, term: Array, factor: float, work: Array, state: State, step: StepInfo, scratch: Array
+    ) -> None:
         part = step.part
         assert part is not None
+        base, total = state.round_base, state.round_total
+        factor *= part.weight
         if part.is_first:
-            np.copyto(state.round_base, theta)
-            np.multiply(gradient, part.weight, out=state.round_total)
+            np.copyto(base, theta)
+            np.multiply(term, factor, out=total)
         else:
-            np.copyto(theta, state.round_base)
-            if part.weight != 1.0:
-                gradient *= part.weight
-            np.add(state.round_total, gradient, out=state.round_total)
-        np.multiply(state.round_total, part.scale, out=gradient)
+            total += term if factor == 1.0 else np.multiply(term, factor, out=work)
         arrays = state[:count]
         if not part.is_last:
-            arrays = [_copied(array, row) for array, row in zip(arrays, scratch[optimizer.scratch_rows :], strict=True)]
-        optimizer.update(theta, gradient, inner_state(*arrays), step._replace(delay=part.round.delay), scratch)
+            if optimizer.preview is not None:
+                optimizer.preview(theta, base, total, part.scale, inner_state(*arrays), step)
+                return
+            arrays = [*map(_copied, arrays, scratch[optimizer.scratch_rows :])]
+        np.multiply(total, part.scale, out=work)
+        if not part.is_first:
+            np.copyto(theta, base)
+        optimizer.update(theta, work, inner_state(*arrays), step._replace(delay=part.round.delay), scratch)
 
-    def update_linearly(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
-        """Add this push's share of the step to those that θ has already. That is as cheap as a plain update."""
-        part = step.part
-        assert part is not None
-        if part.is_first:
-            np.copyto(state.round_base, theta)
-        elif part.scale != part.earlier_scale:
-            theta -= state.round_base
-            theta *= part.scale / part.earlier_scale
-            theta += state.round_base
-        share = step._replace(learning_rate=step.learning_rate * part.weight * part.scale)
-        optimizer.update(theta, gradient, inner_state(), share, scratch)
+    take_part: Callable[..., None] = add_to_total if keeps_total else _add_to_theta
+
+    def update(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
+        take_part(theta, gradient, 1.0, gradient, state, step, scratch)
+
+    def update_by_terms(
+        theta: Array, terms: Sequence[Array], scale: float, state: State, step: StepInfo, scratch: Array
+    ) -> None:
+        (term,) = terms
+        take_part(theta, term, scale, scratch[-1, : theta.size], state, step, scratch)
 
     return Optimizer(
         init,
-        update if keeps_total else update_linearly,
-        optimizer.scratch_rows + count,
+        update,
+        optimizer.scratch_rows + count + 1,
+        update_by_terms,
         is_compiled=optimizer.is_compiled,
         needs_whole_gradient=optimizer.needs_whole_gradient,
     )
+
+
+def _add_to_theta(
+    theta: Array, term: Array, factor: float, work: Array, state: State, step: StepInfo, _scratch: Array
+) -> None:
+    """Add a push's share of a step of plain SGD to those that θ has already. That is as cheap as a whole step."""
+    part = step.part
+    assert part is not None
+    if part.is_first:
+        np.copyto(state.round_base, theta)
+    elif part.scale != part.earlier_scale:
+        theta -= state.round_base
+        theta *= part.scale / part.earlier_scale
+        theta += state.round_base
+    theta -= np.multiply(term, factor * part.weight * part.scale * step.learning_rate, out=work)
 
 
 def total_with(gradient: Array, state: State, part: Part) -> Array:

@@ -161,6 +161,36 @@ def test_a_large_theta_with_compiled_updates_gets_the_step_of_sync(optimizer: st
         sync.step(pushes)
         other.step(pushes)
     np.testing.assert_allclose(other.values, sync.values, rtol=1e-7, atol=1e-9)
+    pushes = [draw(rng, 4, size) for _ in range(2)]
+    sync.step([*pushes, Push(4, np.zeros(size), [])])
+    other.step(pushes)
+    np.testing.assert_allclose(other.values, sync.values, rtol=1e-7, atol=1e-9)
+
+
+@pytest.mark.parametrize("samples", [(4, 4, 4), (1, 30, 5)])
+def test_pushes_of_several_blocks_of_rows_give_the_step_of_sync(samples, monkeypatch) -> None:
+    monkeypatch.setattr("paramserver.server.partition.embeddings.rows.BLOCK_VALUES", 4)
+    sync, other = (Server(mode, optimizer="adam") for mode in ("sync", "async"))
+    rng = np.random.default_rng(3)
+    for _ in range(STEPS):
+        pushes = [draw(rng, count) for count in samples]
+        sync.step(pushes)
+        other.step(pushes)
+    np.testing.assert_allclose(other.values, sync.values, rtol=1e-9, atol=1e-12)
+
+
+def test_a_snapshot_that_is_written_after_its_round_has_ended_keeps_the_state_of_its_rows() -> None:
+    first, second = (Server("async", optimizer="adam") for _ in range(2))
+    rng = np.random.default_rng(4)
+    pushes = [draw(rng, 4) for _ in range(2 * N)]
+    first.step(pushes[: N + 1])
+    second.step(pushes[: N + 1])
+    views = first.store.table_views()
+    for push in pushes[N + 1 :]:
+        first.push(push)
+    for name, expected in second.store.table_views().items():
+        (got,), (wanted,) = views[name].sorted_blocks(), expected.sorted_blocks()
+        np.testing.assert_equal(dict(got.columns), dict(wanted.columns))
 
 
 def test_plain_sgd_adds_each_push_of_a_sum_exactly_and_needs_no_memory() -> None:
