@@ -67,10 +67,14 @@ def _why_invalid(engine: EngineView, header: GradientHeader) -> str:
     if engine.phase is not Phase.TRAIN:
         return f"the job is in its {engine.phase} phase, not training"
     samples, loss = header.samples, header.loss
-    if engine.job.program is not None:
+    if (program := engine.job.program) is not None:
+        if header.skipped and max(header.skipped) >= (count := len(program.tensors) + len(program.tables)):
+            return f"it skips number {max(header.skipped)}, but the job has only {count} tensors and tables"
         # A program may omit the loss (in which case it is NaN), and may have no examples for a step.
         if not 0 <= samples <= MAX_PROGRAM_SAMPLES or math.isinf(loss):
             return f"samples = {samples} is not between 0 and {MAX_PROGRAM_SAMPLES:,}, or the loss is infinite"
+    elif header.skipped or header.position:
+        return "only a program can skip tensors, or have a position"
     else:
         max_samples = engine.leases.shards[header.shard].rows * engine.job.train.local_steps
         if not 1 <= samples <= max_samples or not math.isfinite(loss):

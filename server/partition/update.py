@@ -17,11 +17,18 @@ from paramserver.server.partition.aggregation import aggregate
 from paramserver.server.partition.norms import clip_factor, needs_norm, squared_norm
 from paramserver.server.partition.optimizers import StepInfo, fused, lbfgs, make_optimizer, slice_state
 from paramserver.server.partition.optimizers.custom import custom_optimizer
-from paramserver.server.partition.optimizers.groups import group_ranges_by_block
-from paramserver.server.partition.optimizers.optimizer import Part, drop_subnormal
-from paramserver.server.partition.optimizers.rounds import in_rounds, staleness_factor, total_with
+from paramserver.server.partition.optimizers.groups import GroupRange, group_ranges_by_block
+from paramserver.server.partition.optimizers.optimizer import Part, State, drop_subnormal
+from paramserver.server.partition.optimizers.rounds import (
+    begin_without_gradient,
+    in_rounds,
+    staleness_factor,
+    total_with,
+)
 from paramserver.server.partition.optimizers.schedule import learning_rate
+from paramserver.server.partition.optimizers.skips import SKIPPED, SkipRanges, without_skipped
 from paramserver.server.partition.round_sum import GradientBlocks, Terms
+from paramserver.snapshots.parameters import ROUND_ARRAYS, Skips
 from paramserver.system.cores import usable_cores
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.optimizer_section import OptimizerSection
@@ -53,6 +60,8 @@ MAX_THREADS = min(4, usable_cores())
 
 #: Minimum size of θ for using numba. At this size, its import time pays off after 5,000 updates.
 MIN_COMPILED_SIZE = 100_000
+
+_NO_SKIPS = Skips()
 
 
 class Updater:
@@ -95,6 +104,7 @@ class Updater:
         self._block_ranges = [slice(start, min(start + block, layout.size)) for start in starts]
         #: For each block, the ranges of its parameter groups; empty if no group has separate settings.
         self._group_ranges = group_ranges_by_block(job, layout, self._block_ranges, fuse, self.parts)
+        self._skip_ranges = SkipRanges(layout)
         self._uses_line_search = job.optimizer.uses_line_search
         self._needs_norm = needs_norm(job)
         #: Names of the averaged tensors on all servers.
@@ -163,6 +173,7 @@ class Updater:
         global_squared_norm: float | None = None,
         weight: float = 1.0,
         part: Part | None = None,
+        skips: Skips = _NO_SKIPS,
     ) -> float | None:
         """Update `theta` in place; return the norm of the step's gradient if the job needs it.
 
@@ -176,6 +187,7 @@ class Updater:
             global_squared_norm: the sum of squares of what is `measured` on all servers, if there are several.
             weight: multiplies the gradient of a whole step after it is clipped, except in averaged tensors.
             part: None if the update is a whole step.
+            skips: with this update's pushes.
         """
         info, scale, staleness = update_scalars(
             self._job,
@@ -219,44 +231,81 @@ class Updater:
                     gradient[place] *= factor
             if self._optimizer.needs_whole_gradient:
                 info = info._replace(tensors=tuple(tensor.place for tensor in self._layout.tensors))
+                kept = [(each, each.copy()) for each in self._skipped_values(theta, skips)]
                 self._optimizer.update(theta, gradient, self.state, info, self._buffers[0][1])
+                for values, old in kept:
+                    values[:] = old
                 return gradient_norm
             blocks = [[gradient[place]] for place in self._block_ranges]
             scale = 1.0
         sweeps = version % (SWEEP_INTERVAL * self.parts) == 0
-        self._update_blocks(theta, blocks, scale * staleness, info, sweeps)
+        self._update_blocks(theta, blocks, scale * staleness, info, sweeps, skips)
         return gradient_norm
 
-    def _update_blocks(self, theta: Array, blocks: GradientBlocks, scale: float, info: StepInfo, sweeps: bool) -> None:
+    def _skipped_values(self, theta: Array, skips: Skips) -> list[Array]:
+        """Return the views of θ and of the state that must stay as they are. For L-BFGS, as in PyTorch, None is 0."""
+        if not skips.missing or self._uses_line_search:
+            return []
+        self._skip_ranges.set(skips)
+        arrays = [theta, *(each for name, each in self.state._asdict().items() if name not in ROUND_ARRAYS)]
+        pieces = [piece for piece, count in self._skip_ranges.within(slice(0, theta.size)) if count == SKIPPED]
+        return [each[piece] for piece in pieces for each in arrays]
+
+    def _update_blocks(
+        self, theta: Array, blocks: GradientBlocks, scale: float, info: StepInfo, sweeps: bool, skips: Skips
+    ) -> None:
         """Sum, scale and apply the gradient one block at a time. With `sweeps`, drop subnormal numbers too."""
-        optimizer = self._optimizer
-        update_by_terms = optimizer.update_by_terms
+        if has_skips := skips != _NO_SKIPS:
+            self._skip_ranges.set(skips)
 
         def update_share(number: int) -> None:
-            summed_block, scratch = self._buffers[number]
+            buffers = self._buffers[number]
             for index in self.shares[number]:
                 place = self._block_ranges[index]
                 block = theta[place]
                 state = slice_state(self.state, place.start, place.stop)
-                summed = summed_block[: block.size]
+                groups = self._group_ranges[index] if self._group_ranges else ()
                 terms = blocks[index]
-                if self._group_ranges:
-                    _add_up(terms, scale, summed)
-                    for group_range in self._group_ranges[index]:
-                        if self.pushed_as_values and group_range.optimizer is None:
-                            if info.part is not None and info.part.is_empty:
-                                continue
-                            _to_change(summed[group_range.place], block[group_range.place], info.delay)
-                        group_range.update(block, summed, state, info, scratch)
-                elif update_by_terms is not None:
-                    update_by_terms(block, terms, scale, state, info, scratch)
-                else:
-                    _add_up(terms, scale, summed)
-                    optimizer.update(block, summed, state, info, scratch)
+                if not has_skips:
+                    self._update(block, terms, scale, state, groups, info, *buffers)
+                for piece, count in self._skip_ranges.within(place) if has_skips else ():
+                    own_state = slice_state(state, piece.start, piece.stop)
+                    if count != SKIPPED:
+                        own_terms, own_info = [each[piece] for each in terms], without_skipped(info, count)
+                        own_groups = [own for each in groups if (own := each.within(piece)).size]
+                        self._update(block[piece], own_terms, scale, own_state, own_groups, own_info, *buffers)
+                    elif info.part is not None and info.part.is_first:
+                        begin_without_gradient(block[piece], own_state)
                 if sweeps:
-                    drop_subnormal(state, summed)
+                    drop_subnormal(state, buffers[0])
 
         self.run_on_threads(update_share)
+
+    def _update(
+        self,
+        theta: Array,
+        terms: Terms,
+        scale: float,
+        state: State,
+        groups: Sequence[GroupRange],
+        info: StepInfo,
+        buffer: Array,
+        scratch: Array,
+    ) -> None:
+        """Update a block, or a piece of one."""
+        if not groups and self._optimizer.update_by_terms is not None:
+            self._optimizer.update_by_terms(theta, terms, scale, state, info, scratch)
+            return
+        summed = buffer[: theta.size]
+        _add_up(terms, scale, summed)
+        if not groups:
+            self._optimizer.update(theta, summed, state, info, scratch)
+        for group in groups:
+            if self.pushed_as_values and group.optimizer is None:
+                if info.part is not None and info.part.is_empty:
+                    continue
+                _to_change(summed[group.place], theta[group.place], info.delay)
+            group.update(theta, summed, state, info, scratch)
 
     @property
     def outcome(self) -> Ending | None:

@@ -25,8 +25,8 @@ _UNBOUNDED_FIELDS |= {"labels", "label_mean", "label_deviation", "weight", "feat
 _UNBOUNDED_FIELDS |= {"constant_loss"}
 _UNBOUNDED_FIELDS |= {"first", "latest", "peak", "largest_theta", "early_loss"}
 
-#: The schema of a job and `snapshot_transfer` check these fields.
-_CHECKED_ELSEWHERE = {"job", "changes", "elapsed_s", "optimizer_state"}
+#: The schema of a job, `snapshot.parse` and `snapshot_transfer` check these fields.
+_CHECKED_ELSEWHERE = {"job", "changes", "elapsed_s", "optimizer_state", "skips"}
 
 
 def check_header(data: Content, partitions: int | None) -> None:
@@ -105,7 +105,8 @@ def _check(value: Any, path: tuple[str, ...], is_count: bool = True) -> None:
 def _check_size(value: object, place: str) -> None:
     if isinstance(value, str):
         # Allow twice the usual length, because a name may have been appended to a reason.
-        _check_limit(len(value), 2 * limits.MAX_TEXT_CHARS, f"characters in {place}")
+        limit = limits.MAX_POSITION_CHARS if place.endswith(".position") else 2 * limits.MAX_TEXT_CHARS
+        _check_limit(len(value), limit, f"characters in {place}")
     elif isinstance(value, Sequence):
         _check_limit(len(value), limits.MAX_ENTRIES, f"entries in {place}")
     elif isinstance(value, Message):

@@ -99,7 +99,7 @@ def opening(name: SegmentName, changes: Changed, durable: int) -> list[bytes | m
 
 def encode(segment_id: bytes, record: Record, durable: int) -> list[bytes | memoryview]:
     """Return the pieces of a record's frame; the values are not copied."""
-    # Omit the header's last field, `rest`: summed gradients occur only in sync rounds, which are not logged.
+    # Omit the header's last field, `summed_with`: summed gradients occur only in sync rounds, which are not logged.
     head = _json([record.step, record.elapsed_s, record.squares, record.weight, *record.header[:-1]]).encode()
     return _frame(segment_id, record.version, durable, head, record.values)
 

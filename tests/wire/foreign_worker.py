@@ -175,7 +175,7 @@ class Worker:
         self._shards, self._moments, self._theta = {}, None, array("d")
 
     def run(self):
-        self._send(join=pb.Join(protocol=24, worker=self._name, host="elsewhere"))
+        self._send(join=pb.Join(protocol=25, worker=self._name, host="elsewhere"))
         for message in self._stub.Train(iter(self._out.get, None)):
             kind = message.WhichOneof("kind")
             getattr(self, f"on_{kind}")(getattr(message, kind), message.payload)
@@ -185,7 +185,7 @@ class Worker:
         self._out.put(pb.TrainRequest(payload=payload, **kind))
 
     def on_welcome(self, welcome, _payload):
-        assert welcome.protocol == 24
+        assert welcome.protocol == 25
         self._chunk_bytes = welcome.chunk_bytes
         print("joined", flush=True)
 

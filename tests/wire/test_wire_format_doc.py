@@ -19,7 +19,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 DOCUMENT = (DOCS / "wire-format.md").read_text(encoding="utf-8")
 
 MESSAGES = [
-    (pb.TrainRequest(join=pb.Join(protocol=24, worker="w1")), None),
+    (pb.TrainRequest(join=pb.Join(protocol=25, worker="w1")), None),
     (pb.TrainRequest(pull=pb.PullWork()), None),
     (
         pb.TrainRequest(push=pb.Push(shard=2, term=7, step=5, version=5, samples=3, loss=0.25, pull=True)),
@@ -29,7 +29,7 @@ MESSAGES = [
         pb.TrainRequest(push_rows=pb.PushRows(shard=2, term=7, step=5, count=2)),
         np.frombuffer(np.array([-1, 7], "<i8").tobytes() + np.array([0.5, -2], "<f4").tobytes(), np.uint8),
     ),
-    (pb.TrainResponse(welcome=pb.Welcome(protocol=24, chunk_bytes=1 << 20)), None),
+    (pb.TrainResponse(welcome=pb.Welcome(protocol=25, chunk_bytes=1 << 20)), None),
     (
         pb.TrainResponse(
             work=pb.Work(

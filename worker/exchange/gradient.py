@@ -22,6 +22,9 @@ class Gradient:
     is_packed: bool = False
     #: The gradients of distinct rows times `scale`, if they are ready to be sent. All values are then finite.
     rows: Sequence[BundleRows] | None = None
+    #: See `Push.skipped` and `Push.position`.
+    skipped: Sequence[int] = ()
+    position: str = ""
 
     @property
     def scale(self) -> float:

@@ -23,6 +23,9 @@ class Addend:
     denominator: float | None
     #: The number of its embedding rows on each server; empty without tables.
     rows: Sequence[int]
+    #: Only programs have these, and their gradients are never summed.
+    skipped: Sequence[int] = ()
+    position: str = ""
 
 
 class Sum:
@@ -50,6 +53,10 @@ class Sum:
         push.shard = first.shard
         push.step = first.step
         push.version = first.version
+        if first.skipped:
+            push.skipped.extend(first.skipped)
+        if first.position and not server:
+            push.position = first.position
         for addend in self.addends:
             part = push if addend is first else push.rest.add()
             part.term = addend.term

@@ -28,6 +28,16 @@ class GroupRange(NamedTuple):
     #: The group's learning rate divided by the section's.
     rate: float
 
+    @property
+    def size(self) -> int:
+        """The number of elements."""
+        return int(self.place.stop - self.place.start)
+
+    def within(self, piece: slice) -> GroupRange:
+        """Return the part that lies in a piece of the block, relative to that piece. It may be empty."""
+        start, stop = (min(max(each, piece.start), piece.stop) for each in (self.place.start, self.place.stop))
+        return self._replace(place=slice(start - piece.start, stop - piece.start))
+
     def update(self, theta: Array, gradient: Array, state: State, info: StepInfo, scratch: Array) -> None:
         """Update this part of a block of θ in place; `gradient` may be overwritten."""
         values = theta[self.place]

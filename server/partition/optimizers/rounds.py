@@ -156,6 +156,13 @@ def _add_to_theta(
     theta -= np.multiply(term, factor * part.weight * part.scale * step.learning_rate, out=work)
 
 
+def begin_without_gradient(theta: Array, state: State) -> None:
+    """Begin the round of tensors that its first push has skipped, so that a later push can add to it."""
+    np.copyto(state.round_base, theta)
+    if hasattr(state, "round_total"):
+        state.round_total[:] = 0
+
+
 def total_with(gradient: Array, state: State, part: Part) -> Array:
     """Return the total that the round will have with this gradient, as a new vector."""
     total = gradient * part.weight

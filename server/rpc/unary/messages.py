@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import numpy as np
 
@@ -59,20 +59,23 @@ def check_supported(job: Job, rank: int | None) -> None:
         raise RequestError(f"rank is {rank}, but with workers = {job.data.shards}, the last is {job.data.shards - 1}")
 
 
-def to_vector(field: str, tensors: Mapping[str, api.Tensor], layout: Layout, scale: int = 1) -> Array:
-    """Return `scale` times the tensors as a flat vector; `field` names them in errors.
+def to_vector(
+    field: str, tensors: Mapping[str, api.Tensor], layout: Layout, scale: int = 1, skipped: Collection[str] = ()
+) -> Array:
+    """Return `scale` times the tensors as a flat vector; `field` names them in errors. The `skipped` ones are 0.
 
     Raises:
         RequestError: if a name, a shape or a length is wrong, or a value is not finite.
     """
     flat = np.empty(layout.size, layout.dtype)
     views = layout.views(flat)
-    if set(tensors) != set(views):
-        raise RequestError(f"{field} has the tensors {sorted(tensors)}, but θ has {sorted(views)}")
+    if sorted([*tensors, *skipped]) != sorted(views):
+        others = f" and skips {sorted(skipped)}" if skipped else ""
+        raise RequestError(f"{field} has the tensors {sorted(tensors)}{others}, but θ has {sorted(views)}")
     # An overflow is reported below.
     with np.errstate(over="ignore", invalid="ignore"):
         for name, view in views.items():
-            view[...] = _values(f"{field} {name!r}", tensors[name], view).reshape(view.shape)
+            view[...] = 0 if name in skipped else _values(f"{field} {name!r}", tensors[name], view).reshape(view.shape)
         if scale != 1:
             flat *= scale
     if not is_finite(flat):

@@ -195,7 +195,11 @@ def _checked_push(request: api.PushRequest, controller: Controller, layout: Layo
         if request.gradient:
             raise RequestError("samples is 0, but there is a gradient: give the number of its examples")
         messages.check_size(layout, as_bytes=True)
+        push.skipped.extend(range(len(layout.tensors)))
         return push, np.zeros(layout.size, layout.dtype)
     if not request.HasField("loss"):
         push.loss = math.nan
-    return push, messages.to_vector("gradient", request.gradient, layout, samples)
+    if skipped := {*request.skipped}:
+        messages.check_size(layout, as_bytes=True)
+        push.skipped.extend(number for number, tensor in enumerate(layout.tensors) if tensor.name in skipped)
+    return push, messages.to_vector("gradient", request.gradient, layout, samples, skipped)

@@ -144,6 +144,7 @@ def _divide_parameters(parts: Sequence[Parameters], job: Job, folder: Path | Non
             first.earlier_updates,
             first.round,
             {name: divided[number] for name, divided in round_rows.items()},
+            first.skips,
         )
         for number, layout in enumerate(layouts)
     ]

@@ -22,7 +22,7 @@ from pydantic import ValidationError
 from safetensors import SafetensorError, safe_open
 
 from paramserver.snapshots.engine_state import EngineState
-from paramserver.snapshots.parameters import Contents, Frozen, Parameters, Round, TableVersion, release
+from paramserver.snapshots.parameters import Contents, Frozen, Parameters, Round, Skips, TableVersion, release
 from paramserver.snapshots.table_files import whole_theta
 from paramserver.system.mapped_files import Content, mapping_of, range_in
 from paramserver.v1 import paramserver_pb2 as pb
@@ -207,6 +207,7 @@ class Snapshot:
             "former_best": 0 if params is None or params.former_best is None else params.former_best.version,
             "earlier_updates": 0 if params is None else params.earlier_updates,
             "round": Round() if params is None else params.round,
+            "skips": Skips() if params is None else params.skips,
             "stats": None if stats is None else MessageToDict(stats),
             "validations": [MessageToDict(validation) for validation in self.validations],
         }
@@ -318,6 +319,7 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
             earlier_updates,
             last_round,
             tables("round.table") if parts_per_step(job, last_round.size, has_tables=True) > 1 else {},
+            _skips_of(record.get("skips", Skips()), len(whole.tensors) + len(record["tables"]), record["version"]),
         )
     return Snapshot(
         job_id=record["job_id"],
@@ -342,6 +344,14 @@ def _round_of(fields: Sequence[Any], usual_size: int) -> Round:
     if size not in (1, usual_size) or len(examples) not in (0, size) or not {*shards} <= {*range(len(examples))}:
         raise ValueError("its round does not fit the job")
     return Round(int(size), examples, tuple(map(int, shards)), float(arrived), float(scale), int(delay))
+
+
+def _skips_of(fields: Sequence[Any], size: int, version: int) -> Skips:
+    counts, missing = (tuple(map(int, each)) for each in fields)
+    fits = len(counts) in (0, size) and all(0 <= each < size for each in missing)
+    if not (fits and all(0 <= each <= version for each in counts)):
+        raise ValueError("its skipped tensors do not fit the job")
+    return Skips(counts, missing)
 
 
 def _joined(tensors: Sequence[Array], dtype: np.dtype[Any]) -> Array:

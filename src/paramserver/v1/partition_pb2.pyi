@@ -317,7 +317,7 @@ class Sums(_message.Message):
     def __init__(self, values: _Optional[bytes] = ..., rows: _Optional[_Iterable[float]] = ..., fault: _Optional[str] = ...) -> None: ...
 
 class Counted(_message.Message):
-    __slots__ = ("shard", "term", "step", "version", "samples", "denominator", "rest")
+    __slots__ = ("shard", "term", "step", "version", "samples", "denominator", "rest", "skipped")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
@@ -325,6 +325,7 @@ class Counted(_message.Message):
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
     DENOMINATOR_FIELD_NUMBER: _ClassVar[int]
     REST_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     step: int
@@ -332,7 +333,8 @@ class Counted(_message.Message):
     samples: int
     denominator: float
     rest: _containers.RepeatedCompositeFieldContainer[Counted]
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., samples: _Optional[int] = ..., denominator: _Optional[float] = ..., rest: _Optional[_Iterable[_Union[Counted, _Mapping]]] = ...) -> None: ...
+    skipped: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., samples: _Optional[int] = ..., denominator: _Optional[float] = ..., rest: _Optional[_Iterable[_Union[Counted, _Mapping]]] = ..., skipped: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Change(_message.Message):
     __slots__ = ("changes_json",)

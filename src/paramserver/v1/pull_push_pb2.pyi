@@ -90,7 +90,7 @@ class PullResponse(_message.Message):
     def __init__(self, theta: _Optional[_Mapping[str, Tensor]] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., ended: bool = ..., reason: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PushRequest(_message.Message):
-    __slots__ = ("name", "rank", "step", "version", "gradient", "samples", "loss")
+    __slots__ = ("name", "rank", "step", "version", "gradient", "samples", "loss", "skipped")
     class GradientEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -105,6 +105,7 @@ class PushRequest(_message.Message):
     GRADIENT_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_FIELD_NUMBER: _ClassVar[int]
     name: str
     rank: int
     step: int
@@ -112,7 +113,8 @@ class PushRequest(_message.Message):
     gradient: _containers.MessageMap[str, Tensor]
     samples: int
     loss: float
-    def __init__(self, name: _Optional[str] = ..., rank: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., gradient: _Optional[_Mapping[str, Tensor]] = ..., samples: _Optional[int] = ..., loss: _Optional[float] = ...) -> None: ...
+    skipped: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., rank: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., gradient: _Optional[_Mapping[str, Tensor]] = ..., samples: _Optional[int] = ..., loss: _Optional[float] = ..., skipped: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PushResponse(_message.Message):
     __slots__ = ("counted", "reason")

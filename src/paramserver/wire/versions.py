@@ -24,7 +24,7 @@ from paramserver.wire.migrations import EARLIER_FORMATS, check_not_script, earli
 VERSION = "0.1.0"
 
 #: What processes send each other, and what a worker computes for a job.
-PROTOCOL = 24
+PROTOCOL = 25
 
 #: A saved model: its files, and how it turns new data into features. Runs and snapshots contain models, so
 #: `STATE_FORMAT` and `CACHE_FORMAT` must rise with it.

@@ -55,7 +55,7 @@ ACTIONS: dict[str, Callable[[Any, Any], object]] = {
         ("backward zero_grad push", "remove that call of zero_grad"),
         ("backward zero_grad backward push", "remove that call of zero_grad"),
         ("backward push clamp", r"has changed head\.0\.weight"),
-        ("freeze backward push", r"head\.0\.bias was frozen or unfrozen"),
+        ("backward push freeze", r"unfreezes head\.0\.bias after run\.push"),
         ("count backward push", "has changed count"),
         ("replace backward push", "has changed count"),
         ("penalty", r"uses users\.weight in weight\.norm"),

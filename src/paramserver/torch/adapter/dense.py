@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
 from functools import partial
@@ -14,11 +14,17 @@ import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from paramserver.torch.adapter.data_edits import DataEdits
 from paramserver.torch.model.layers import STEP_COUNTER_NAME
 from paramserver.wire.errors import ModelError, RequestError
+from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.tensors.layout import Array
 
 log = logging.getLogger(__name__)
+
+#: All values are checked after steps 1, 2, 4 and so on, and then at this interval. That finds the edits that neither
+#: PyTorch nor `DataEdits` sees, such as those through numpy.
+_CHECK_INTERVAL = 256
 
 
 class _Slot:
@@ -36,13 +42,13 @@ class _Slot:
         return getattr(self._module, self._attribute)
 
     def mark_unchanged(self) -> None:
-        self._marked = self.tensor
-        self._version = self._marked._version
+        self.marked = self.tensor
+        self._version = self.marked._version
 
     @property
     def has_changed(self) -> bool:
         """Whether the tensor was replaced or edited in place. PyTorch does not count edits through `.data`."""
-        return self.tensor is not self._marked or self._marked._version != self._version
+        return self.tensor is not self.marked or self.marked._version != self._version
 
 
 class Dense:
@@ -73,12 +79,22 @@ class Dense:
             name for name in buffers if slots[name].is_saved and _is_statistic(name, buffers[name], self.dtype)
         }
         self._parameters = {name: each for name, each in parameters.items() if name not in averaged}
-        self._trained = {name: each for name, each in self._parameters.items() if each.requires_grad}
+        #: The parameters in θ that have an optimizer. The loop may freeze them.
+        self.trained = {name: each for name, each in self._parameters.items() if each.requires_grad}
         self.averaged = {name: slot for name, slot in slots.items() if name in averaged}
         #: The tensors that the loop must not change.
         self._protected = {name: slot for name, slot in slots.items() if slot.is_saved and name not in averaged}
         self._model = model
         self._first_parameters = [*model.parameters()]
+        #: The modules' own dicts of their parts and parameters, and what they held when they were last checked.
+        self._parts = self._known_parts = list[Any]()
+        self._weight_edits, self._gradient_edits = DataEdits(), DataEdits()
+        self._loads = 0
+        #: `watch` sets these.
+        self._has_other_ranks = False
+        self._optimizer = OptimizerSection()
+        #: The ids of the gradient hooks that were found to be linear.
+        self._linear_hooks: set[int] = set()
         #: The averaged tensors as `load` received them.
         self._loaded: dict[str, Array] = {}
         #: Each gradient and its version, as the last backward pass has left them.
@@ -87,10 +103,13 @@ class Dense:
         self._has_restarted_gradient = False
         self._warned: set[str] = set()
 
-    def watch(self, stack: ExitStack) -> None:
-        """Detect a local optimizer and edited gradients until the stack is closed."""
+    def watch(self, stack: ExitStack, workers: int, optimizer: OptimizerSection) -> None:
+        """Detect a local optimizer and edits until the stack is closed."""
+        self._has_other_ranks, self._optimizer = workers > 1, optimizer
         stack.enter_context(register_optimizer_step_pre_hook(self._refuse_optimizer))
-        for name, parameter in self._trained.items():
+        stack.enter_context(self._weight_edits.active())
+        stack.enter_context(self._gradient_edits.active())
+        for name, parameter in self.trained.items():
             stack.enter_context(parameter.register_post_accumulate_grad_hook(partial(self._note_gradient, name)))
 
     def _refuse_optimizer(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
@@ -105,10 +124,12 @@ class Dense:
         if name in self._computed and self._computed[name][0] is not parameter.grad:
             self._has_restarted_gradient = True
         self._computed[name] = parameter.grad, parameter.grad._version
+        if self._has_other_ranks:
+            self._gradient_edits.watch(parameter.grad)
 
     def first_values(self) -> dict[str, Array]:
         """Return the model's own values, for `init`."""
-        tensors = self._trained | {name: slot.tensor for name, slot in self.averaged.items()}
+        tensors = self.trained | {name: slot.tensor for name, slot in self.averaged.items()}
         return {name: self._as_array(tensor) for name, tensor in tensors.items()}
 
     def _as_array(self, tensor: Tensor) -> Array:
@@ -118,13 +139,20 @@ class Dense:
         """Copy θ into the model, and drop its gradients. No reference to θ is kept."""
         self._loaded = {name: theta[name].copy() for name in self.averaged}
         with torch.no_grad():
-            for name in self._trained:
+            for name in self.trained:
                 _copy_into(self._protected[name].tensor, theta[name])
                 self._protected[name].mark_unchanged()
             for name, slot in self.averaged.items():
                 values = torch.from_numpy(self._loaded[name])
                 slot.tensor.copy_(values if slot.tensor.is_floating_point() else values.round())
                 slot.mark_unchanged()
+        self._loads += 1
+        is_check_due = self._loads.bit_count() == 1 or self._loads % _CHECK_INTERVAL == 0
+        self._weight_edits.clear()
+        for slot in self._protected.values():
+            self._weight_edits.watch(slot.marked)
+            if is_check_due:
+                self._weight_edits.suspect(slot.marked)
         # An `autocast` block around the whole loop would keep using its copies of the old weights.
         torch.clear_autocast_cache()
         self._drop_gradients()
@@ -143,63 +171,117 @@ class Dense:
     def _drop_gradients(self) -> None:
         self._computed = {}
         self._has_restarted_gradient = False
-        for parameter in self._trained.values():
+        self._gradient_edits.clear()
+        for parameter in self.trained.values():
             parameter.grad = None
 
     def check_unchanged(self) -> None:
         """Raise `ModelError` if the loop has made a change that the server would never see."""
         for name, parameter in self._parameters.items():
-            if parameter.requires_grad != (name in self._trained):
-                raise ModelError(f"{name} was frozen or unfrozen after connect: use a separate run for each phase")
-        for name, slot in self._protected.items():
-            if slot.has_changed:
+            if parameter.requires_grad and name not in self.trained:
                 raise ModelError(
-                    f"the loop has changed {name}, but the server would not keep that change. Load or edit weights "
-                    f"outside the `with` block. For a tensor that only the loop updates, pass averaged=[{name!r}]"
+                    f"the loop unfreezes {name}, which the servers lack because it was frozen at connect: leave it "
+                    "trainable until then, and freeze it inside the `with` block"
                 )
+        for name, slot in self._protected.items():
+            if slot.has_changed or self._weight_edits.has_changed(slot.marked):
+                raise ModelError(_explain_edit(name, name in self.trained))
+        if not self._parts or self._known_parts != [*map(_ids, self._parts)]:
+            self._check_parts()
+
+    def _check_parts(self) -> None:
+        """Refuse layers that have been added or replaced. A mere wrapper, as of `torch.compile`, is fine."""
+        known = {*self._first_parameters}
+        for name, parameter in self._model.named_parameters():
+            # During the run, a table has an empty parameter.
+            if parameter not in known and parameter.numel():
+                raise ModelError(f"the loop has added or replaced {name}: give the model all its layers before connect")
+        self._parts = [each for module in self._model.modules() for each in (module._modules, module._parameters)]
+        self._known_parts = [*map(_ids, self._parts)]
 
     @property
     def has_gradient(self) -> bool:
         """Whether any parameter has a gradient."""
-        return any(parameter.grad is not None for parameter in self._trained.values())
+        return any(parameter.grad is not None for parameter in self.trained.values())
 
     @property
     def was_cleared(self) -> bool:
         """Whether the loop has dropped a gradient of this step, as `zero_grad` does."""
-        return self._has_restarted_gradient or any(self._trained[name].grad is None for name in self._computed)
+        return self._has_restarted_gradient or any(self.trained[name].grad is None for name in self._computed)
 
     def gradient(self) -> dict[str, Any]:
-        """Return each parameter's gradient, and the old value minus the new one for each averaged tensor."""
-        gradient = {}
+        """Return each parameter's gradient or None, and the old value minus the new one for each averaged tensor.
+
+        Raises:
+            ModelError: if the server would make another step of a gradient than PyTorch does.
+        """
+        gradient: dict[str, Any] = {}
         for name, slot in self.averaged.items():
             loaded = self._loaded[name] if slot.tensor.is_floating_point() else np.rint(self._loaded[name])
             gradient[name] = loaded - self._as_array(slot.tensor)
-        for name, parameter in self._trained.items():
-            values = parameter.grad
-            if values is None:
-                self._warn_once("%s has no gradient. Unlike in PyTorch, momentum and weight decay still move it", name)
-                gradient[name] = self._as_array(torch.zeros_like(parameter))
+        for name, parameter in self.trained.items():
+            if (values := parameter.grad) is None:
+                gradient[name] = None
                 continue
             if values.is_sparse:
-                self._warn_once(
-                    "%s has a sparse gradient, but is not a table, so all its rows are sent and updated in each step. "
-                    "To make it a table, use an nn.Embedding with sparse=True, outside TorchScript",
-                    name,
-                )
-            computed, version = self._computed.get(name, (values, values._version))
-            if computed is not values or version != values._version:
-                self._warn_once(
-                    "the loop changes the .grad of %s, which is only this rank's part of the gradient. To clip the "
-                    "whole gradient, pass clip_norm to connect",
-                    name,
-                )
+                self._check_sparse(name)
+            if self._has_other_ranks:
+                self._check_unedited(name, parameter, values)
             gradient[name] = self._as_array(values)
         return gradient
+
+    def _check_sparse(self, name: str) -> None:
+        text = "%s has a sparse gradient, but is not a table, so all its rows are sent and updated in each step. "
+        text += "To make it a table, use an nn.Embedding with sparse=True, outside TorchScript"
+        # With the other optimizers, PyTorch treats the missing rows as zeros too.
+        if self._optimizer.of_group(self._optimizer.groups_of([name])[name]).name in ("adam", "adamw"):
+            raise ModelError(f"unlike with SparseAdam, {text % name}")
+        self._warn_once(text, name)
+
+    def _check_unedited(self, name: str, parameter: Tensor, values: Tensor) -> None:
+        """Refuse what gives another result on each rank's gradient than on their mean, as clipping does."""
+        computed, version = self._computed.get(name, (values, values._version))
+        if computed is not values or version != values._version or self._gradient_edits.has_changed(values):
+            raise ModelError(
+                f"the loop changes the .grad of {name}, which is only this rank's part of the gradient. To clip, pass "
+                "clip_norm to connect instead. To scale or to add a penalty, change the loss. To mask, use "
+                "register_hook. To leave a layer out of a step, set its .grad to None, as zero_grad() does"
+            )
+        for key, hook in (parameter._backward_hooks or {}).items():
+            if key not in self._linear_hooks and not _is_linear(hook, values):
+                raise ModelError(
+                    f"a hook changes the gradient of {name} in a way that is not linear, but sees only this rank's "
+                    "part of it. To clip, pass clip_norm to connect instead"
+                )
+            self._linear_hooks.add(key)
 
     def _warn_once(self, text: str, name: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
             log.warning(text, name)
+
+
+def _explain_edit(name: str, is_trained: bool) -> str:
+    text = f"the loop has changed {name}, but the servers would not keep that change. Load, initialise or convert "
+    text += "tensors before connect. "
+    if not is_trained:
+        return f"{text}For a tensor that the loop itself updates, such as a moving average, pass averaged=[{name!r}]"
+    return (
+        f"{text}To limit or normalise a weight, do so in forward(), or with torch.nn.utils.parametrize. To undo a "
+        "temporary change, copy the old values back through .data before run.push"
+    )
+
+
+def _ids(parts: Mapping[str, object]) -> list[int]:
+    return [*map(id, parts.values())]
+
+
+def _is_linear(hook: Callable[[Tensor], Tensor | None], gradient: Tensor) -> bool:
+    """Return whether a hook maps the mean of two gradients to the mean of their results. It may only read them."""
+    if gradient.is_sparse or hook(gradient.clone()) is None:
+        return True
+    low, middle, high = (hook(torch.full_like(gradient, value)) for value in (0, 2**10, 2**11))
+    return middle is None or bool(torch.allclose(low + high, 2 * middle, rtol=0.02))  # type: ignore[operator]
 
 
 def _is_statistic(name: str, buffer: Tensor, dtype: torch.dtype) -> bool:
