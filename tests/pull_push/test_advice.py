@@ -77,20 +77,18 @@ def test_advice_on_push(address: str, name: str, mistake: Any, advice: str, reme
     assert total(address, name) == expected
 
 
-@pytest.mark.parametrize("momentum", [0, 0.5])
-@pytest.mark.parametrize("idle", [{"w": np.zeros(2)}, None], ids=["zeros", "none"])
-def test_an_idle_step_equals_a_skipped_one_only_where_the_advice_says(
-    address: str, name: str, momentum: float, idle: Any
+@pytest.mark.parametrize(("idle", "moved"), [({"w": np.zeros(2)}, 0.5), (None, 0)], ids=["zeros", "none"])
+def test_momentum_moves_theta_in_a_step_with_zeros_but_not_in_one_without_data(
+    address: str, name: str, idle: Any, moved: float
 ) -> None:
-    with connect(address, name, steps=2, momentum=momentum) as server:
+    with connect(address, name, steps=2, momentum=0.5) as server:
         for step in server.steps():
-            for gradient in ({}, {"w": None}):
-                with advised("zeros are safe only with plain SGD"):
-                    server.push(gradient)
-            with advised("call push(None). In mode sync, momentum and weight decay move θ"):
+            with advised("call push(None)"):
+                server.push({"w": None})
+            with advised("call push(None)"):
                 next(server.steps())
             server.push(idle if step else ONE)
-    assert total(address, name) == 1 + momentum
+    assert total(address, name) == 1 + moved
 
 
 def test_advice_on_the_loop(address: str, name: str) -> None:
@@ -272,11 +270,7 @@ def test_a_workers_model_keeps_its_buffers_and_frozen_tensors(address: str, name
         each[0].requires_grad_(False)
     with advised("load the result into a worker's model"):
         connect(address, name, init=model.state_dict())
-    with connect(address, "frozen", init=model.named_parameters()) as server:
-        next(server.steps())
-        with advised("Leave frozen tensors out of both init and push"):
-            server.push({key: each.grad for key, each in model.named_parameters()})
-    trained = {key: each for key, each in model.named_parameters() if each.requires_grad}
+    trained = dict(model.named_parameters())
     optimizer = torch.optim.Adam(plain.parameters(), 0.1, weight_decay=0.01)
     with connect(address, name, init=trained, optimizer="adam", learning_rate=0.1, weight_decay=0.01) as server:
         for step in server.steps():

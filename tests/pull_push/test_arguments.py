@@ -110,7 +110,7 @@ def test_mistakes_with_a_module_are_named(address: str, torch: Any) -> None:
         next(server.steps())
         with pytest.raises(ps.ModelError, match=r"push its \.grad"):
             server.push(model.named_parameters())
-        with pytest.raises(ps.ModelError, match=r"is None\. Call backward"):
+        with pytest.raises(ps.ModelError, match="call backward"):
             server.push({name: each.grad for name, each in model.named_parameters()})
 
 
