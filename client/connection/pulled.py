@@ -44,12 +44,15 @@ class Pulled(NamedTuple):
     is_stored: bool = False
 
 
-def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pulled:
+def assemble(
+    chunks: Iterable[pb.PullResponse], path: Path | None = None, metadata: Mapping[str, str] | None = None
+) -> Pulled:
     """Return the parameters of a pull. Large tables are views of a file.
 
     Args:
         path: where a θ with tables goes: to this file if it is a `.safetensors` file, and otherwise to a `ScratchFile`
             beside it.
+        metadata: more entries for the header of a program's file.
 
     Raises:
         ProtocolError: if the chunks are incomplete or malformed.
@@ -78,7 +81,8 @@ def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pul
     specs = {tensor.name: TensorSpec(layout.dtype, tensor.shape) for tensor in layout.tensors}
     for (name, table), size in zip(tables.items(), first.tables, strict=True):
         specs |= table_specs(name, size.total, table.dim, layout.dtype, size.has_versions)
-    header = make_header(specs, initial_rows_metadata(tables, first.seed) if first.is_program else None)
+    entries = {**initial_rows_metadata(tables, first.seed), **(metadata or {})}
+    header = make_header(specs, entries if first.is_program else None)
     if header.file_bytes > _MAX_FILE_BYTES:
         raise ProtocolError(f"the server announces {header.file_bytes:,} bytes of parameters")
     is_stored = path is not None and path.suffix == ".safetensors"

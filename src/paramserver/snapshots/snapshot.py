@@ -27,6 +27,7 @@ from paramserver.snapshots.table_files import whole_theta
 from paramserver.system.mapped_files import Content, mapping_of, range_in
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, StateError, UnreadableFile
+from paramserver.wire.job.program import model_metadata
 from paramserver.wire.job.rounds import parts_per_step, round_size
 from paramserver.wire.job.schema import Changed, Job
 from paramserver.wire.job.states import Phase
@@ -385,5 +386,5 @@ def theta_of(snapshots: Sequence[Snapshot], best: bool, path: Path | None = None
     parts = [each.best if best and each.best else Frozen(0, each.theta, each.tables) for each in stored]
     job = snapshots[0].job
     tables = {name: contents.table for name, contents in stored[0].tables.items()}
-    metadata = None if job.program is None else initial_rows_metadata(tables, job.train.seed)
+    metadata = None if job.program is None else initial_rows_metadata(tables, job.train.seed) | model_metadata(job)
     return whole_theta(stored[0].layout.whole, parts, path, metadata)

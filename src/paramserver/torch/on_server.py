@@ -21,7 +21,7 @@ from paramserver.torch.model.arguments import (
     use_batch_size_of,
     with_untrained,
 )
-from paramserver.torch.model.embeddings.weights import has_meta_weights
+from paramserver.torch.model.embeddings.weights import check_initial_rows, has_meta_weights, sparse_weights
 from paramserver.torch.model.examples import TorchExamples, examples_of
 from paramserver.torch.model.module import TorchModule
 from paramserver.torch.model.saved import adapt_module
@@ -62,6 +62,7 @@ def train_module(
         settings.setdefault("dtype", "float64")
     check_separate(settings.get("privacy"), data, validation=validation, test=test)
     model = TorchModule(module, loss, str(device or ""), bool(amp), metrics, deterministic)
+    check_initial_rows(sparse_weights(model.module))
     private = PrivateCall(settings, trainable(module))
     others = {"validation": validation, "test": test}
     if not reads_table:
@@ -146,7 +147,8 @@ def load(
     """Return a trained module in evaluation mode, with all its layers.
 
     An embedding that was created on the meta device reads its rows from the trained model as it needs them. Its weight
-    is not among the module's parameters. If `model` has an ordinary embedding in its place, that gets the rows.
+    is not among the module's parameters, and `state_dict` raises an error. If `model` has an ordinary embedding in its
+    place, that gets the rows.
 
     Unless `run` is a result, you must permit the module's code with `model`, `base` or `trust`.
 

@@ -17,6 +17,7 @@ from paramserver.client.connection.status import Status
 from paramserver.models.files.saved_files import check_format, write_theta
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, RequestError
+from paramserver.wire.job.program import model_metadata
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import tensor_names
 from paramserver.wire.tensors.layout import Array
@@ -129,11 +130,13 @@ class Client(ControlClient):
         pulled, _ = self._pull(pb.PullRequest(job_id=job, best=best, selection=selection))
         return spread_rows(wanted, {table: pulled.theta[tensor_names(table)[1]] for table in wanted}), pulled.version
 
-    def _pull_in_data_units(self, job: str, best: bool, file: str | Path | None) -> tuple[dict[str, Array], int]:
+    def _pull_in_data_units(
+        self, job: str, best: bool, file: str | Path | None, metadata: dict[str, str] | None = None
+    ) -> tuple[dict[str, Array], int]:
         path = None if file is None else Path(file)
         if path is not None:
             check_format(path)
-        pulled, status = self._pull(pb.PullRequest(job_id=job, best=best), path)
+        pulled, status = self._pull(pb.PullRequest(job_id=job, best=best), path, metadata)
         theta = pulled.theta
         if status is not None:
             from paramserver.training.results.evaluate import in_data_units
@@ -141,7 +144,7 @@ class Client(ControlClient):
             # A model with tables has the same parameters in both units, so a stored file is right as it is.
             theta = in_data_units(status, theta)
         if path is not None and not pulled.is_stored:
-            write_theta(path, theta)
+            write_theta(path, theta, metadata)
         return theta, pulled.version
 
     def _read(self, job: str) -> dict[str, Array]:
@@ -169,8 +172,10 @@ class Client(ControlClient):
         job = self._chosen(job)
         status = self.status(job)
         check_job_ownership(job, status, self.address)
-        best = bool(status.job_json) and Job.from_json(status.job_json).returns_best
-        return status, *self._pull_in_data_units(status.job_id, best, file)
+        if not status.job_json:
+            return status, *self._pull_in_data_units(status.job_id, False, file)
+        settings = Job.from_json(status.job_json)
+        return status, *self._pull_in_data_units(status.job_id, settings.returns_best, file, model_metadata(settings))
 
     def evaluate(self, job: str = "", *, base: str | Path | None = None) -> dict[str, float]:
         """Return the metrics of the parameters on the job's test data. Their names start with `test_`.
@@ -221,6 +226,10 @@ class Client(ControlClient):
 
 class RunClient(Client, InternalClient):
     """The client of a run: the public calls, and those that only this package needs."""
+
+    def export(self, job_id: str, job: Job, file: Path) -> tuple[dict[str, Array], int]:
+        """Pull a program's θ into a file, with the metadata that its job has about the model."""
+        return self._pull_in_data_units(job_id, False, file, model_metadata(job))
 
     def mark_warnings_seen(self, status: Status) -> None:
         """Keep `pull` from logging the warnings of this status, because the caller reports them itself."""

@@ -171,10 +171,11 @@ def test_small_tables_come_back_in_one_read_and_large_ones_in_blocks(job, pulls,
     monkeypatch.setattr("paramserver.torch.adapter.tables.MAX_SELECTED_KEYS", limit)
     model = Model("columns")
     before = copy.deepcopy(model.state_dict())
+    stale = [each.data for name, each in model.named_parameters() if not name.startswith("head.")]
     with connect(model, steps=1, **job) as run:
         for _ in run.steps():
-            for each in before.keys() - {"head.weight", "head.bias"}:
-                run._tables.weights[each].parameter.data.zero_()
+            for each in stale:
+                each.zero_()
             run.push(samples=0)
     assert len(pulls) == reads
     assert largest_difference(model.state_dict(), before) == 0

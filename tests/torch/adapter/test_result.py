@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
@@ -68,6 +69,115 @@ def test_a_saved_result_predicts_the_same_with_either_kind_of_table(
             load(file, other)
     with pytest.raises(ps.RequestError, match="pass the module too"):
         load(file)
+
+
+def saved(job: dict[str, Any], model: Any, inputs: Any, file: Path, **settings: Any) -> Any:
+    """Train and save a model, and return its predictions."""
+    with connect(model, steps=2, learning_rate=0.1, **job | settings) as run:
+        for _ in run.steps():
+            model(inputs).square().mean().backward()
+            run.push()
+        run.save(file)
+        return model(inputs)
+
+
+def test_new_rows_of_a_larger_embedding_keep_their_values(job: dict[str, Any], tmp_path: Path) -> None:
+    file, larger = tmp_path / "model.safetensors", nn.Embedding(9, 2, sparse=True)
+    trained = saved(job, nn.Embedding(5, 2, padding_idx=1, sparse=True).apply(reset), torch.arange(5), file)
+    assert torch.equal(load(file, larger).weight, torch.cat([trained, larger.weight[5:]]))
+    on_meta = load(file, nn.Embedding(9, 2, padding_idx=1, sparse=True, device="meta"))
+    assert torch.equal(on_meta(torch.arange(5)), trained)
+    assert on_meta(torch.arange(5, 9)).all()
+    with pytest.raises(ps.ModelError, match="trained with 5 rows, but this embedding has 4: give it at least as many"):
+        load(file, nn.Embedding(4, 2, sparse=True))
+    with pytest.raises(ps.ModelError, match="has the shape"):
+        load(file, nn.Embedding(9, 3, sparse=True))
+
+
+def reset(layer: Any) -> None:
+    nn.init.normal_(layer.weight)
+
+
+def test_unseen_rows_of_a_meta_table_that_began_at_zero_stay_zero(job: dict[str, Any], tmp_path: Path) -> None:
+    file, model = tmp_path / "model.safetensors", nn.Embedding(9, 2, sparse=True, device="meta")
+    nn.init.zeros_(model.weight)
+    with connect(model, steps=1, learning_rate=1, **job) as run:
+        for _ in run.steps():
+            model(torch.arange(5)).sum().backward()
+            run.push()
+        run.save(file)
+    expected = torch.cat([-torch.ones(5, 2), torch.zeros(4, 2)])
+    assert torch.equal(load(file, nn.Embedding(9, 2, sparse=True)).state_dict()["weight"], expected)
+    with pytest.raises(ps.ModelError, match="load it into a module whose embedding is on a real device"):
+        load(file, nn.Embedding(9, 2, sparse=True, device="meta")).state_dict()
+
+
+class Constants(nn.Module):
+    """Has a random constant of every kind."""
+
+    def __init__(self, is_frozen: bool = True, has_table: bool = True) -> None:
+        super().__init__()
+        self.words = nn.Embedding(100, 4, sparse=True).requires_grad_(not is_frozen)
+        self.tags = nn.Embedding(100, 4, sparse=has_table)
+        self.backbone = nn.Linear(4, 4, dtype=torch.bfloat16).requires_grad_(not is_frozen)
+        self.register_buffer("order", torch.randperm(4).expand(5, 4))
+        self.register_buffer("mask", torch.rand(20, 5, 4) < 0.8)
+        self.register_buffer("salt", torch.randint(2**62, ()))
+
+    def forward(self, ids: Any) -> Any:
+        rows = self.backbone(self.words(ids).bfloat16())[..., self.order[0]]
+        return rows * self.mask + self.tags((ids + self.salt) % 100)
+
+
+@pytest.mark.parametrize("has_table", [True, False])
+def test_a_saved_file_has_the_constants_and_starts_another_run(
+    job: dict[str, Any], tmp_path: Path, has_table: bool
+) -> None:
+    file = tmp_path / "model.safetensors"
+    expected = saved(job, Constants(True, has_table), IDS, file)
+    assert not any("backbone" in name for name in ps.read(job["address"], job["name"]))
+    assert [*tmp_path.iterdir()] == [file]
+    for is_frozen in True, False:
+        assert torch.equal(load(file, Constants(is_frozen, has_table))(IDS), expected)
+        model = Constants(is_frozen, has_table)
+        with connect(model, steps=1, init=load_file(file), **job | {"name": f"{job['name']}-{is_frozen}"}):
+            assert torch.equal(model(IDS), expected)
+
+
+def test_a_sparse_buffer_is_not_saved_but_must_be_the_same(job: dict[str, Any], tmp_path: Path) -> None:
+    file, other = tmp_path / "model.safetensors", with_sparse_and_expanded_buffers()
+    saved(job, with_sparse_and_expanded_buffers(), torch.ones(3), file)
+    other.graph = 2 * other.graph
+    with pytest.raises(ps.ModelError, match=r"\(graph\) differ"):
+        load(file, other)
+
+
+def test_an_exported_file_needs_the_constants_of_training(job: dict[str, Any], tmp_path: Path) -> None:
+    file = tmp_path / "exported.safetensors"
+    expected = saved(job, Constants(has_table=False), IDS, tmp_path / "model.safetensors")
+    with ps.Client(job["address"]) as client:
+        client.result(job["name"], file=file)
+    with pytest.raises(ps.ModelError, match="with the same seed"):
+        load(file, Constants(has_table=False))
+    torch.manual_seed(0)
+    assert torch.equal(load(file, Constants(False, False))(IDS), expected)
+
+
+def test_a_job_refuses_other_constants_unless_it_is_too_old_to_know_them(
+    job: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    file, model, old = tmp_path / "old.safetensors", Constants(), job | {"name": job["name"] + "-old"}
+    with monkeypatch.context() as patch:
+        patch.setattr("paramserver.torch.adapter.connect.constants_of", lambda *_: {})
+        saved(old, model, IDS, file)
+    expected = saved(old, model, IDS, file, finished_ok=True)
+    with ps.Client(job["address"]) as client:
+        client.result(old["name"], file=file)
+    assert torch.equal(load(file, model)(IDS), expected)
+    assert "must have the same values" in caplog.text
+    saved(job, model, IDS, file)
+    with pytest.raises(ps.RequestError, match="create them in the same way"):
+        saved(job, Constants(), IDS, file, finished_ok=True)
 
 
 def test_a_new_run_starts_from_the_rows_of_an_earlier_one(job: dict[str, Any]) -> None:
@@ -157,6 +267,7 @@ from tests.support.workloads.recommender import Recommender, ratings, train
 torch.manual_seed(3)
 model = Recommender(True, "meta", 10**12)
 model.users.initial_std = 0.2
+model.head[0].requires_grad_(False)
 with connect(model, ratings(), epochs=2) as run:
     train(run, model)
     if run.rank == 0:
@@ -170,7 +281,13 @@ def test_the_run_directory_of_launch_with_two_servers_is_a_result(tmp_path: Path
     environment = subprocess_env(str(Path(__file__).parents[3]))
     done = forked.run([*command, "train.py"], cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    loaded = load(tmp_path / "runs/train", Recommender(True, "meta", 10**12))
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(3)
+        model, other = Recommender(True, "meta", 10**12), Recommender(True, "meta", 10**12)
+    other.head[0].requires_grad_(False)
+    with pytest.raises(ps.ModelError, match="with the same seed"):
+        load(tmp_path / "runs/train/theta.safetensors", other)
+    loaded = load(tmp_path / "runs/train", model)
     assert torch.equal(loaded(IDS), torch.load(tmp_path / "expected.pt"))
 
 

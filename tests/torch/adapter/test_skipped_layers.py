@@ -220,3 +220,50 @@ def test_what_a_restart_would_lose_is_refused(job):
     copied = copy.deepcopy(model)
     with pytest.raises(ps.ModelError, match=r"2\.bias after run\.push.*top of the next epoch"):
         train("end", at_end=partial(copied[2].requires_grad_, False))
+
+
+def with_tables():
+    torch.manual_seed(0)
+    tables = {name: nn.Embedding(9, 2, sparse=True) for name in ("a", "b", "c")}
+    return nn.ModuleDict(tables | {"bag": nn.EmbeddingBag(9, 2, sparse=True), "head": nn.Linear(2, 1)}).double()
+
+
+def tables_backward(model, step, rank):
+    """One table is unfrozen later, one is used in every other step, and one has empty bags in some."""
+    if step == 4:
+        model.a.requires_grad_(True)
+    ids = (torch.arange(3) + step + 4 * rank) % 9
+    rows = model.a(ids) * model.c(ids) + (model.b(ids) if step % 2 else 1)
+    rows = rows + model.bag(ids[: step % 3], torch.tensor([0]))
+    model.head(rows).square().mean().backward()
+
+
+def tables_loop(job):
+    model = with_tables()
+    with connect(model, steps=12, optimizer="adam", learning_rate=0.1, epsilon=1e-30, **job) as run:
+        model.a.requires_grad_(False)
+        for step in run.steps():
+            faults(run, [(1, 7, "die")])
+            tables_backward(model, step, run.rank)
+            run.push()
+    return model.state_dict()
+
+
+@pytest.mark.ci
+def test_adam_counts_the_steps_of_each_table_as_sparse_adam_does(cluster):
+    ranks = Ranks(cluster, Servers(cluster, 2).addresses, tables_loop, 2)
+    ranks.restart_when_killed(1)
+    plain = with_tables()
+    *tables, head = plain.values()
+    optimizers = [
+        torch.optim.SparseAdam([each.weight for each in tables], 0.1, eps=1e-30),
+        torch.optim.Adam(head.parameters(), 0.1, eps=1e-30),
+    ]
+    plain.a.requires_grad_(False)
+    for step in range(12):
+        plain.zero_grad()
+        for rank in range(2):
+            tables_backward(plain, step, rank)
+        for optimizer in optimizers:
+            optimizer.step()
+    assert largest_difference(ranks.results()[0], plain.state_dict()) < 1e-10

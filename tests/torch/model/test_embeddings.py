@@ -216,7 +216,7 @@ def test_any_use_of_a_weight_other_than_a_lookup_is_refused(use: str) -> None:
     def loss(output: Any, target: Any) -> Any:
         return LOSS(output, target) + USES[use](net, alias).sum()
 
-    with pytest.raises(ps.ParamserverError, match=r"uses item\.weight in .*sparse=False"):
+    with pytest.raises(ps.ParamserverError, match=r"uses item\.weight in .*call the embedding"):
         ps.train(net, (IDS, VALUES), loss=loss, workers=0, **SETTINGS)
     assert net.item.weight is alias
 

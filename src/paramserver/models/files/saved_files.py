@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -59,8 +59,10 @@ def check_format(path: Path) -> None:
         raise RequestError(f"{path}: unknown file extension {path.suffix!r}; allowed are {' and '.join(_FORMATS)}")
 
 
-def write_theta(path: Path, theta: Mapping[str, NDArray[Any]]) -> None:
+def write_theta(path: Path, theta: Mapping[str, NDArray[Any]], metadata: Mapping[str, str] | None = None) -> None:
     """Write named tensors as `.npz` or `.safetensors`, by the extension of `path`. The same θ gives the same bytes.
+
+    Only a `.safetensors` file keeps the `metadata`.
 
     Raises:
         RequestError: if the extension is unknown, the file cannot be written, or θ is from an overwritten file.
@@ -71,12 +73,12 @@ def write_theta(path: Path, theta: Mapping[str, NDArray[Any]]) -> None:
     remove_unfinished(path)
     try:
         with atomically(path) as file, unchanged(theta.values()):
-            _FORMATS[path.suffix](file, theta)
+            _FORMATS[path.suffix](file, theta, metadata or {})
     except OSError as error:
         raise RequestError(f"{path}: cannot be written: {error.strerror or error}") from None
 
 
-def _write_npz(file: BinaryIO, theta: Mapping[str, NDArray[Any]]) -> None:
+def _write_npz(file: BinaryIO, theta: Mapping[str, NDArray[Any]], _metadata: Mapping[str, str]) -> None:
     # np.savez takes names as keyword arguments and so does not allow a tensor named "file".
     with zipfile.ZipFile(file, "w") as archive:
         for name, values in theta.items():
@@ -84,10 +86,10 @@ def _write_npz(file: BinaryIO, theta: Mapping[str, NDArray[Any]]) -> None:
                 np.lib.format.write_array(member, values, allow_pickle=False)
 
 
-def _write_safetensors(file: BinaryIO, theta: Mapping[str, NDArray[Any]]) -> None:
+def _write_safetensors(file: BinaryIO, theta: Mapping[str, NDArray[Any]], metadata: Mapping[str, str]) -> None:
     tensors = {name: np.asarray(values) for name, values in theta.items()}
     try:
-        header = make_header(tensors)
+        header = make_header(tensors, metadata)
     except ValueError as error:
         raise OSError(str(error)) from None
     with reading(header.file_bytes, "writing the parameters") as report:
@@ -96,4 +98,4 @@ def _write_safetensors(file: BinaryIO, theta: Mapping[str, NDArray[Any]]) -> Non
             report(file.tell())
 
 
-_FORMATS = {".npz": _write_npz, ".safetensors": _write_safetensors}
+_FORMATS: dict[str, Callable[..., None]] = {".npz": _write_npz, ".safetensors": _write_safetensors}

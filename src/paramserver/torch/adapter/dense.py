@@ -99,8 +99,6 @@ class Dense:
         self._loaded: dict[str, Array] = {}
         #: Each gradient and its version, as the last backward pass has left them.
         self._computed: dict[str, tuple[Tensor, int]] = {}
-        #: Whether a gradient was cleared between two backward passes.
-        self._has_restarted_gradient = False
         self._warned: set[str] = set()
 
     def watch(self, stack: ExitStack, workers: int, optimizer: OptimizerSection) -> None:
@@ -121,8 +119,6 @@ class Dense:
             )
 
     def _note_gradient(self, name: str, parameter: Tensor) -> None:
-        if name in self._computed and self._computed[name][0] is not parameter.grad:
-            self._has_restarted_gradient = True
         self._computed[name] = parameter.grad, parameter.grad._version
         if self._has_other_ranks:
             self._gradient_edits.watch(parameter.grad)
@@ -170,7 +166,6 @@ class Dense:
 
     def _drop_gradients(self) -> None:
         self._computed = {}
-        self._has_restarted_gradient = False
         self._gradient_edits.clear()
         for parameter in self.trained.values():
             parameter.grad = None
@@ -193,8 +188,7 @@ class Dense:
         """Refuse layers that have been added or replaced. A mere wrapper, as of `torch.compile`, is fine."""
         known = {*self._first_parameters}
         for name, parameter in self._model.named_parameters():
-            # During the run, a table has an empty parameter.
-            if parameter not in known and parameter.numel():
+            if parameter not in known:
                 raise ModelError(f"the loop has added or replaced {name}: give the model all its layers before connect")
         self._parts = [each for module in self._model.modules() for each in (module._modules, module._parameters)]
         self._known_parts = [*map(_ids, self._parts)]
@@ -203,11 +197,6 @@ class Dense:
     def has_gradient(self) -> bool:
         """Whether any parameter has a gradient."""
         return any(parameter.grad is not None for parameter in self.trained.values())
-
-    @property
-    def was_cleared(self) -> bool:
-        """Whether the loop has dropped a gradient of this step, as `zero_grad` does."""
-        return self._has_restarted_gradient or any(self.trained[name].grad is None for name in self._computed)
 
     def gradient(self) -> dict[str, Any]:
         """Return each parameter's gradient or None, and the old value minus the new one for each averaged tensor.

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,8 +15,10 @@ from torch.nn import functional
 from paramserver.torch.adapter.pulled_rows import Found, PulledRows
 from paramserver.torch.adapter.routes import LookupId
 from paramserver.torch.adapter.row_gradients import IGNORED, Lookup, keep_gradients, sum_gradients
+from paramserver.torch.adapter.shown_gradients import ShownGradient
 from paramserver.torch.adapter.table_groups import Indices, TableGroup
 from paramserver.torch.model.embeddings.stand_in import call_with_rows
+from paramserver.torch.model.embeddings.weights import SparseWeight
 from paramserver.wire.tensors.embeddings import Keys
 from paramserver.worker.exchange.row_bundles import BundleRows
 
@@ -27,21 +30,24 @@ _ANCHOR = torch.empty(0, device="cpu", requires_grad=True)
 
 _unsafe_view = torch.ops.aten._unsafe_view.default
 
+#: Takes the gradient of each output.
+_Keep = Callable[[Sequence[Tensor | None]], None]
+
 
 class _KeepGradients(torch.autograd.Function):  # type: ignore[misc]
     """Gives lookups the gradients of their outputs. Unlike leaf tensors, these outputs may be edited in place."""
 
     @staticmethod
     def forward(
-        context: Any, _anchor: Tensor, lookups: Sequence[Lookup], compute: Callable[[], Iterable[Tensor]]
+        context: Any, _anchor: Tensor, keep: _Keep, compute: Callable[[], Iterable[Tensor]]
     ) -> tuple[Tensor, ...]:
-        context.lookups = lookups
+        context.keep = keep
         context.set_materialize_grads(False)
         return tuple(compute())
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor | None) -> tuple[None, None, None]:
-        keep_gradients(context.lookups, gradients)
+        context.keep(gradients)
         return None, None, None
 
 
@@ -58,10 +64,16 @@ class TrainingLookups:
 
     A call of PyTorch costs more than a small lookup. So the first lookup also computes the expected ones, in the form
     that they had in the last step.
+
+    Args:
+        frozen: the names of the tables that are frozen at the moment. The caller keeps it up to date.
     """
 
-    def __init__(self, rows: PulledRows) -> None:
+    def __init__(self, rows: PulledRows, frozen: Collection[str]) -> None:
         self._rows = rows
+        self._frozen = frozen
+        #: The `.grad` that the loop has read of each table, until the next backward pass.
+        self._shown: dict[str, ShownGradient] = {}
         #: The last `_bag_size` of each lookup.
         self._bags: dict[LookupId, int] = {}
         self._ready: dict[LookupId, _Ready] = {}
@@ -71,12 +83,16 @@ class TrainingLookups:
         """Forget the lookups of the step."""
         self._ready = {}
         self._made = []
+        self._shown = {}
 
     def look_up(
         self, name: str, function: Any, indices: Tensor, keys: Keys, options: Mapping[str, Any], zero_row: int | None
     ) -> Tensor:
         """Return the output of `embedding` or `embedding_bag`, and keep its gradient."""
         lookup_id, found = self._rows.find(name, indices, keys, is_training=True)
+        if name in self._frozen:
+            self._bags.pop(lookup_id, None)
+            return look_up(function, indices, options, found)
         bag = self._bags[lookup_id] = _bag_size(function, indices, options)
         if bag:
             ready = self._ready.pop(lookup_id, None)
@@ -84,7 +100,9 @@ class TrainingLookups:
                 ready = self._compute_expected(lookup_id, found, bag)
             output, lookup = ready.output, ready.lookup
         else:
-            output, lookup = _compute_alone(function, indices, options, found, lookup_id, self._rows.groups[name])
+            output, lookup = _compute_alone(
+                function, indices, options, found, lookup_id, self._rows.groups[name], self._keep
+            )
         for ignored in options.get("padding_idx"), zero_row:
             if ignored is not None:
                 lookup.ignore(ignored)
@@ -111,13 +129,45 @@ class TrainingLookups:
             for own_bag, alike in by_bag.items():
                 yield from _sum_rows(found.rows, [each.places for each in alike.values()], own_bag)
 
-        for each, output, lookup in zip(founds, _KeepGradients.apply(_ANCHOR, lookups, compute), lookups, strict=True):
+        outputs = _KeepGradients.apply(_ANCHOR, partial(self._keep, lookups), compute)
+        for each, output, lookup in zip(founds, outputs, lookups, strict=True):
             self._ready[lookup.id] = _Ready(each, output, lookup)
         return self._ready.pop(lookup_id)
 
-    def gradient(self, dtype: torch.dtype) -> list[BundleRows]:
-        """Return the gradients of the rows that a backward pass has reached."""
-        return sum_gradients(self._made, dtype)
+    def gradient(self, dtype: torch.dtype) -> tuple[list[BundleRows], set[str]]:
+        """Return the gradients of the rows that a backward pass has reached, and the names of their tables."""
+        self._settle()
+        return sum_gradients(self._made, dtype), {each.id[0] for each in self._made if each.gradient is not None}
+
+    def _keep(self, lookups: Sequence[Lookup], gradients: Sequence[Tensor | None]) -> None:
+        self._settle()
+        if self._frozen:
+            # As in PyTorch, a table that was frozen after its lookup gets no gradient either.
+            pairs = zip(lookups, gradients, strict=True)
+            gradients = [None if lookup.id[0] in self._frozen else gradient for lookup, gradient in pairs]
+        keep_gradients(lookups, gradients)
+
+    def gradient_of(self, name: str, weight: SparseWeight) -> Tensor | None:
+        """Return a table's `.grad`."""
+        if name not in self._shown:
+            if not (lookups := [each for each in self._made if each.gradient is not None and each.id[0] == name]):
+                return None
+            self._shown[name] = ShownGradient(name, weight, lookups)
+        return self._shown[name].tensor
+
+    def drop_gradient(self, name: str) -> None:
+        """Forget a table's gradient so far. Later backward passes can still reach its lookups."""
+        self._shown.pop(name, None)
+        for lookup in self._made:
+            if lookup.id[0] == name:
+                lookup.gradient = lookup.summed_keys = None
+
+    def _settle(self) -> None:
+        """Apply or refuse what the loop has done to a `.grad`."""
+        while self._shown:
+            name, shown = self._shown.popitem()
+            if shown.was_cleared():
+                self.drop_gradient(name)
 
 
 def look_up(function: Any, indices: Tensor, options: Mapping[str, Any], found: Found) -> Tensor:
@@ -162,12 +212,20 @@ def _bag_size(function: Any, indices: Tensor, options: Mapping[str, Any]) -> int
 
 
 def _compute_alone(
-    function: Any, indices: Tensor, options: Mapping[str, Any], found: Found, lookup_id: LookupId, group: TableGroup
+    function: Any,
+    indices: Tensor,
+    options: Mapping[str, Any],
+    found: Found,
+    lookup_id: LookupId,
+    group: TableGroup,
+    keep: Callable[..., None],
 ) -> tuple[Tensor, Lookup]:
     keys = found.keys
     if (outputs := _bags_of(indices, options)) is not None:
         lookup = Lookup(lookup_id, group, keys, found.sorted_keys, outputs=outputs)
-        (output,) = _KeepGradients.apply(_ANCHOR, [lookup], lambda: [look_up(function, indices, options, found)])
+        (output,) = _KeepGradients.apply(
+            _ANCHOR, partial(keep, [lookup]), lambda: [look_up(function, indices, options, found)]
+        )
         if options["mode"] == "mean":
             counted = outputs if options["padding_idx"] is None else outputs[keys != options["padding_idx"]]
             lookup.counts = np.bincount(counted, minlength=len(output))
@@ -177,7 +235,9 @@ def _compute_alone(
     outputs = np.full(keys.size, IGNORED)
     outputs[firsts] = np.arange(firsts.size)
     lookup = Lookup(lookup_id, group, keys, found.sorted_keys, outputs=outputs)
-    (rows,) = _KeepGradients.apply(_ANCHOR, [lookup], lambda: _sum_rows(found.rows, [found.places[firsts]], 1))
+    (rows,) = _KeepGradients.apply(
+        _ANCHOR, partial(keep, [lookup]), lambda: _sum_rows(found.rows, [found.places[firsts]], 1)
+    )
     return call_with_rows(function, indices, keys, rows, places, options), lookup
 
 

@@ -1,20 +1,23 @@
-"""Loads the θ that a loop has trained into a module, without a server."""
+"""Completes the file with the θ that a loop has trained, and loads it into a module without a server."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 
-from paramserver.models.files.saved_files import THETA_FILE
+from paramserver.models.files.saved_files import THETA_FILE, write_theta
 from paramserver.system.mapped_files import content_of
+from paramserver.torch.adapter.constants import DIGEST_NAME, constants_of, digest_of, is_storable, zero_rows_name
 from paramserver.torch.adapter.tables import check_own_weights
 from paramserver.torch.model.embeddings.export import with_whole_weights
 from paramserver.torch.model.embeddings.weights import check_meta_tensors, sparse_weights
 from paramserver.torch.model.layers import without_compiler
+from paramserver.torch.model.objective import as_numpy
 from paramserver.torch.model.state import trained_copy
 from paramserver.training.directory.files import PROGRAMS_FOLDER
 from paramserver.training.directory.program_versions import ProgramVersion, latest_version
@@ -48,6 +51,16 @@ def _warn_of_result(version: ProgramVersion) -> None:
         log.warning("the run in %s: %s", version.run, printable(warning.text))
 
 
+def add_constants(file: Path, model: torch.nn.Module, tables: Collection[str]) -> None:
+    """Add the tensors of a model that a file with its θ lacks. Those that it cannot hold keep only their digest."""
+    theta, metadata = view_tensors(content_of(file))
+    constants = constants_of(model, {*theta, *tables})
+    if constants:
+        stored = {name: as_numpy(tensor) for name, tensor in constants.items() if is_storable(tensor)}
+        others = {name: tensor for name, tensor in constants.items() if name not in stored}
+        write_theta(file, theta | stored, metadata | {DIGEST_NAME: str(digest_of(others))})
+
+
 def load_result(file: Path, model: Any) -> torch.nn.Module:
     """Load θ from a file into a copy of a module, or a new instance of a class. Large tables stay in the file.
 
@@ -65,25 +78,44 @@ def load_result(file: Path, model: Any) -> torch.nn.Module:
     try:
         content = content_of(file)
         theta = load_tensors(content)
-        seed, scales = read_initial_rows_metadata(view_tensors(content)[1])
+        metadata = view_tensors(content)[1]
+        seed, scales = read_initial_rows_metadata(metadata)
     except (OSError, ValueError) as error:
         raise RequestError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from None
     tensors = _tensors(module)
     with unchanged(theta.values()):
         for name in scales.keys() & tensors.keys():
             keys, rows = (theta[each] for each in tensor_names(name))
-            is_complete = keys.size == len(tensors[name]) and keys[0] == 0 and keys[-1] == keys.size - 1
-            if is_complete and not tensors[name].is_meta:
-                theta = without_tables(theta, [name]) | {name: rows}
+            has_no_gaps = keys.size and keys[0] == 0 and keys[-1] == keys.size - 1
+            if has_no_gaps and not scales[name] and zero_rows_name(name) not in metadata:
+                # The table was an ordinary embedding, so it has no initial rows of its own.
+                del scales[name]
+                if not tensors[name].is_meta:
+                    theta = without_tables(theta, [name]) | {name: _with_new_rows(name, rows, tensors[name])}
         theta = with_whole_weights(module, theta, scales, seed)
-        _check_fit(module, theta, file)
+        _check_fit(module, theta, metadata, file)
+        for name, weight in sparse_weights(module).items():
+            if weight.is_whole and name not in theta:
+                # It was frozen in training.
+                theta[name] = as_numpy(weight.parameter)
         # Counters are averaged as floats.
         theta |= {
             name: np.rint(theta[name])
             for name in theta.keys() & tensors.keys()
-            if not tensors[name].is_floating_point()
+            if not tensors[name].is_floating_point() and theta[name].dtype.kind == "f"
         }
         return trained_copy(module, theta, seed, scales).eval()
+
+
+def _with_new_rows(name: str, rows: Array, weight: torch.Tensor) -> Array:
+    """Return the trained rows, followed by those that only the module's weight has."""
+    if len(rows) > len(weight):
+        raise ModelError(
+            f"{name} was trained with {len(rows)} rows, but this embedding has {len(weight)}: give it at least as many"
+        )
+    if len(rows) == len(weight) or rows.shape[1:] != weight.shape[1:]:
+        return rows
+    return np.concatenate([rows, as_numpy(weight[len(rows) :])])
 
 
 def _tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -91,22 +123,32 @@ def _tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     return dict(module.named_parameters()) | dict(module.named_buffers())
 
 
-def _check_fit(module: torch.nn.Module, theta: dict[str, Array], file: Path) -> None:
+def _check_fit(module: torch.nn.Module, theta: dict[str, Array], metadata: Mapping[str, str], file: Path) -> None:
     tensors = _tensors(module)
     on_meta = [name for name, weight in sparse_weights(module).items() if not weight.is_whole]
     shapes = {name: values.shape for name, values in without_tables(theta, on_meta).items()}
     for name in on_meta:
         if (rows := theta.get(tensor_names(name)[1])) is not None:
             shapes[name] = (len(tensors[name]), rows.shape[1])
+    missing = constants_of(module, shapes)
+    # A layer that was frozen in training need not be frozen here.
+    is_same = (
+        DIGEST_NAME in metadata and not missing.keys() & on_meta and metadata[DIGEST_NAME] == str(digest_of(missing))
+    )
     faults = [f"it has no {name}" for name in sorted(shapes.keys() - tensors.keys())]
     for name, tensor in tensors.items():
         if name in shapes and shapes[name] != tensor.shape:
             faults.append(f"its {name} has the shape {tuple(tensor.shape)} instead of {shapes[name]}")
-        elif name not in shapes and tensor.requires_grad:
+        elif name not in shapes and tensor.requires_grad and not is_same:
             faults.append(f"its {name} was not trained")
     if faults:
         raise ModelError(f"{type(module).__name__} does not fit {file}, because {faults[0]}. Create it as in training")
-    if frozen := [name for name, _ in module.named_parameters() if name not in shapes]:
-        log.warning(
-            "%s lacks frozen parameters, such as %s, so they keep the values that the module has", file, frozen[0]
+    names = f"{', '.join(missing) or 'none':.200}"
+    if DIGEST_NAME in metadata and not is_same:
+        raise ModelError(
+            f"{file} lacks frozen parameters or buffers, and those of this {type(module).__name__} ({names}) differ "
+            "from those in training. Create it as in training, with the same seed, dtype and pretrained weights. Or "
+            "call run.save(FILE) in the loop, and load that file, which has all dense tensors"
         )
+    if missing and not is_same:
+        log.warning("%s lacks %s, which must have the same values in the module as in training", file, names)

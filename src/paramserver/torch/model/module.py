@@ -28,7 +28,13 @@ from paramserver.torch.model.arithmetic import Precision, current_precision, sam
 from paramserver.torch.model.determinism import deterministic_on
 from paramserver.torch.model.embeddings.export import with_whole_weights
 from paramserver.torch.model.embeddings.stand_in import check_not_loaded
-from paramserver.torch.model.embeddings.weights import check_meta_tensors, copy_without_rows, sparse_weights
+from paramserver.torch.model.embeddings.weights import (
+    TRAINED_SCALE,
+    check_initial_rows,
+    check_meta_tensors,
+    copy_without_rows,
+    sparse_weights,
+)
 from paramserver.torch.model.examples import TorchExamples, examples_of, inputs_of
 from paramserver.torch.model.layers import (
     checked_device,
@@ -167,10 +173,12 @@ class TorchModule(FrameworkModel):
         A sparse weight is a read-only view instead. It is left out if it is on the meta device.
 
         Raises:
-            ModelError: if this is the model of a result, which has no initial rows any more.
+            ModelError: if this is the model of a result, which has no initial rows any more; see also
+                `check_initial_rows`.
         """
         plain = without_compiler(self._module)
         weights = sparse_weights(plain)
+        check_initial_rows(weights, warn=False)
         initial = {} if self._placed is None else self._placed.initial
         params = Params()
         for name, tensor in theta_tensors(plain, self._frozen_parts).items():
@@ -433,7 +441,11 @@ class TorchModule(FrameworkModel):
     def restore(self, theta: Params, description: Mapping[str, Any], seed: int, /) -> Params:
         """Give the module its saved frozen parameters and buffers, and return θ; see `with_whole_weights`."""
         self.release()
-        theta = with_whole_weights(self.module, theta, description.get("initial_scales", {}), seed)
+        scales = description.get("initial_scales", {})
+        for name, weight in sparse_weights(self.module).items():
+            if name in scales:
+                setattr(weight.layers[0], TRAINED_SCALE, scales[name])
+        theta = with_whole_weights(self.module, theta, scales, seed)
         restore_untrained(self.module, theta)
         return theta
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
@@ -95,13 +95,24 @@ def trained_copy(
             continue
         declared = replace(weight.table, scale=(scales or {}).get(name, weight.table.scale))
         table = with_stored_tables({name: declared}, theta, seed)[name]
+        if scales is not None and name not in scales:
+            # An ordinary embedding was trained, whose padding row need not be zero.
+            weight = weight._replace(zero_row=None)
         stand_in = LocalStandIn(name, weight, _device(module), partial(read_rows, table, dtype))
         for layer in weight.layers:
-            # Make it a plain attribute, so that `to(device)`, `parameters` and `state_dict` still work.
+            # Make it a plain attribute, so that `to(device)` and `parameters` still work.
             del layer.weight
             layer.weight = stand_in
+            layer.register_state_dict_pre_hook(partial(_refuse_state_dict, name))
             connect_to_device(layer, _device(module))
     return trained
+
+
+def _refuse_state_dict(name: str, *_: Any) -> NoReturn:
+    raise ModelError(
+        f"state_dict() cannot hold {name}, which is on the meta device. Keep the result that you have loaded, or load "
+        "it into a module whose embedding is on a real device. For the dense layers alone, take their own state_dict()"
+    )
 
 
 def saved_tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -149,6 +160,9 @@ def set_state(module: torch.nn.Module, state: Mapping[str, NDArray[Any]]) -> Non
 def assign(tensor: torch.Tensor, values: torch.Tensor | NDArray[Any]) -> None:
     """Write values to a tensor, without a temporary copy of all of them."""
     with torch.no_grad():
+        if 0 in tensor.stride():
+            # The elements of an expanded tensor share their memory.
+            tensor.data = tensor.contiguous()
         if isinstance(values, torch.Tensor):
             tensor.copy_(values)
         elif values.nbytes <= BLOCK_BYTES or values.shape != tensor.shape:

@@ -10,7 +10,7 @@ from paramserver.wire.job.keywords import KEYWORDS, Sections, add_keywords
 from paramserver.wire.job.length import counts_updates
 from paramserver.wire.job.optimizer_section import fill_in_optimizer
 from paramserver.wire.job.parameter_checks import check_settings
-from paramserver.wire.job.program_section import FIXED_SETTINGS
+from paramserver.wire.job.program_section import FIXED_SETTINGS, MODEL_PREFIX
 from paramserver.wire.job.schema import MAX_STEPS, SECTIONS, Job
 from paramserver.wire.job.setting import PROGRAM
 from paramserver.wire.tensors.embeddings import Table, check_tables
@@ -102,6 +102,12 @@ def tables_of(job: Job) -> dict[str, Table]:
     """Return the tables of a program, in the order of the layout."""
     assert job.program is not None
     return {name: Table(table.dim, table.scale) for name, table in sorted(job.program.tables.items())}
+
+
+def model_metadata(job: Job) -> dict[str, str]:
+    """Return the entries of a program's fingerprint that belong in its exported file; none for other jobs."""
+    fingerprint = {} if job.program is None else job.program.fingerprint
+    return {name: value for name, value in fingerprint.items() if name.startswith(MODEL_PREFIX)}
 
 
 def settings_of(job: Job) -> dict[str, Any]:

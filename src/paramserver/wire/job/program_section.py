@@ -23,6 +23,10 @@ FIXED_SETTINGS: Mapping[str, Mapping[str, Any]] = {
     "server": {"balance": "processes"},
 }
 
+#: Marks the entries of a fingerprint that describe the model. Exported files have them as metadata. Older jobs lack
+#: them, so they are compared only if the stored job has them.
+MODEL_PREFIX = "model."
+
 
 class TableShape(Section):
     """An embedding table of a program; see `Table`."""

@@ -48,7 +48,7 @@ def _whole_weight(stored: StoredTable, size: int, padding: int | None) -> Array:
         keys, rows = tensor_names(stored.name)
         raise ModelError(
             f"{stored.name} was trained with keys up to {stored.keys[-1]}, but this embedding has {size} rows. Create "
-            f'it with device="meta" as in training. To use the rows elsewhere, read {keys!r} and {rows!r} of the '
+            f'it as in training, or with device="meta". To use the rows elsewhere, read {keys!r} and {rows!r} of the '
             "model's theta"
         )
     weight = np.empty((size, stored.table.dim), stored.rows.dtype)

@@ -1,4 +1,4 @@
-"""An object that takes the place of an embedding's weight. It supports lookups, and refuses any other use."""
+"""An object that takes the place of an embedding's weight. It supports lookups, and refuses edits."""
 
 from __future__ import annotations
 
@@ -22,10 +22,16 @@ RowSource = Callable[[Keys], tuple[torch.Tensor, NDArray[np.int64]]]
 #: The attributes of a tensor that depend only on its shape, dtype and device.
 _METADATA = frozenset(
     {"shape", "size", "ndim", "dim", "numel", "nelement", "dtype", "element_size", "is_floating_point", "is_complex"}
-    | {"device", "is_cpu", "is_cuda", "is_meta", "layout", "is_sparse"}
+    | {"device", "is_cpu", "is_cuda", "is_meta", "layout", "is_sparse", "is_leaf", "grad_fn", "itemsize", "nbytes"}
     | {"new_empty", "new_full", "new_ones", "new_tensor", "new_zeros"}
 )
 
+_OPERATORS = "add", "sub", "mul", "truediv", "pow", "matmul"
+_EDITING_OPERATORS = frozenset({"__setitem__", *(f"__i{name}__" for name in _OPERATORS)})
+_READING_OPERATORS = (
+    *(f"__{name}__" for name in ("getitem", "iter", "array", "neg", "abs", "lt", "le", "gt", "ge", "eq", "ne")),
+    *(f"__{side}{name}__" for name in _OPERATORS for side in ("", "r")),
+)
 
 #: What `uncompiled` has returned. Wrapping a function takes longer than a small lookup.
 _uncompiled: dict[Callable[..., Any], Callable[..., Any]] = {}
@@ -39,10 +45,10 @@ class StandIn:
     """
 
     requires_grad = True
-    grad = None
 
     def __init__(self, name: str, weight: SparseWeight, device: torch.device) -> None:
         self._name = name
+        self._is_whole = weight.is_whole
         self._zero_row = weight.zero_row
         #: A single number that is expanded to the shape of the weight.
         self._like = torch.zeros((), dtype=weight.parameter.dtype, device=device).expand(weight.parameter.shape)
@@ -52,7 +58,7 @@ class StandIn:
         cls, function: Any, _types: Any, arguments: tuple[Any, ...] = (), named: Mapping[str, Any] | None = None
     ) -> Any:
         # The shapes depend on the data.
-        return uncompiled(_apply)(function, arguments, named or {})
+        return uncompiled(call_with_stand_ins)(function, arguments, named or {})
 
     def look_up(self, function: Any, indices: torch.Tensor, options: Mapping[str, Any]) -> Any:
         """Call `embedding` or `embedding_bag` with only the rows that it needs, and with indices into those rows.
@@ -76,20 +82,57 @@ class StandIn:
     def _compute(self, function: Any, indices: torch.Tensor, keys: Keys, options: Mapping[str, Any]) -> Any:
         """Return the result of a lookup. `keys` is a flat copy of its indices, which `check_range` has yet to see."""
 
+    def whole(self, use: str) -> torch.Tensor:
+        """Return all rows for a use that only reads them, if this kind of stand-in can."""
+        raise self.refusal(use)
+
     def refusal(self, use: str) -> ModelError:
         """Return the error for a use that needs the whole weight."""
+        advice = "call the embedding to get rows, as in items(ids)"
+        if not self._is_whole:
+            advice += ", or create it on a real device instead of meta"
+        # `.data` mostly serves for edits, which a dense weight would not keep either.
+        if use != "weight.data":
+            advice += ". If the loss of training needs all rows, set sparse=False"
         return ModelError(
-            f"the module uses {self._name} in {use}, but an embedding with sparse=True has only the rows that a batch "
-            "looks up: call the embedding to get rows, or set sparse=False. For a penalty, use weight_decay or the "
-            "rows that were looked up"
+            f"the module uses {self._name} in {use}, but an embedding with sparse=True works only with the rows that "
+            f"are looked up: {advice}"
         )
+
+    def edit_refusal(self) -> ModelError:
+        """Return the error for a change of the rows."""
+        return ModelError(
+            f"the program has changed {self._name}, but only the servers' optimizer can change a table. Set its "
+            "first values before training. To constrain the rows, do so to the output of each lookup instead, as in "
+            "normalize(embedding(ids), dim=-1)"
+        )
+
+    @property
+    def grad(self) -> torch.Tensor | None:
+        """None, because the rows get the gradients."""
+        return None
+
+    @property
+    def data(self) -> torch.Tensor:
+        """Unlike in PyTorch, edits of this view are counted."""
+        return uncompiled(type(self).whole)(self, "weight.data").detach()
+
+    @data.setter
+    def data(self, _values: Any) -> None:
+        raise self.edit_refusal()
 
     def __getattr__(self, name: str) -> Any:
         if name in _METADATA:
             return getattr(self._like, name)
         if not name.startswith("_") and hasattr(torch.Tensor, name):
-            raise self.refusal(f"weight.{name}")
+            return uncompiled(StandIn._attribute)(self, name)
         raise AttributeError(name)
+
+    def _attribute(self, name: str) -> Any:
+        if _is_edit(name):
+            raise self.edit_refusal()
+        use = "an expression such as weight[x] or weight * 2" if name.startswith("_") else f"weight.{name}"
+        return getattr(self.whole(use), name)
 
     def __len__(self) -> int:
         return self._like.shape[0]  # type: ignore[no-any-return]
@@ -101,13 +144,18 @@ class StandIn:
         # Share the table, which is read-only and may not fit in memory.
         return self
 
-    def _refuse_operator(self, *_arguments: Any, **_named: Any) -> NoReturn:
-        raise self.refusal("an expression such as weight[x] or weight * 2")
 
-    __getitem__ = __setitem__ = __iter__ = __array__ = __neg__ = __abs__ = _refuse_operator
-    __add__ = __sub__ = __mul__ = __truediv__ = __pow__ = __matmul__ = _refuse_operator
-    __radd__ = __rsub__ = __rmul__ = __rtruediv__ = __rpow__ = __rmatmul__ = _refuse_operator
-    __lt__ = __le__ = __gt__ = __ge__ = _refuse_operator
+def _operator(name: str) -> Callable[..., Any]:
+    return lambda self, *arguments, **named: uncompiled(StandIn._attribute)(self, name)(*arguments, **named)
+
+
+for _name in (*_READING_OPERATORS, *_EDITING_OPERATORS):
+    setattr(StandIn, _name, _operator(_name))
+
+
+def _is_edit(name: str) -> bool:
+    """Return whether the function of PyTorch with this name changes its first argument."""
+    return name in _EDITING_OPERATORS or (name.endswith("_") and not name.endswith("__"))
 
 
 class LocalStandIn(StandIn):
@@ -167,20 +215,45 @@ def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
     return _uncompiled[function]
 
 
-def _apply(function: Any, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
+def call_with_stand_ins(function: Any, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
     """Compute a function of PyTorch that has a stand-in among its arguments."""
     if function in (functional.embedding, functional.embedding_bag) and isinstance(arguments[1], StandIn):
         # These functions always pass on their other arguments by name.
         indices, weight = arguments
         if named.get("max_norm") is not None:
-            raise weight.refusal("a lookup with max_norm")
+            raise weight.edit_refusal()
         return weight.look_up(function, indices, named)
     if function in (torch.Tensor.to, torch.Tensor.type_as) and isinstance(arguments[-1], StandIn):
         return function(*arguments[:-1], arguments[-1]._like, **named)
-    values = [*arguments, *named.values()]
-    values += [each for value in values if isinstance(value, list | tuple) for each in value]
-    stand_in: StandIn = next(each for each in values if isinstance(each, StandIn))
-    raise stand_in.refusal(f"{getattr(function, '__name__', function)}()")
+    name = getattr(function, "__name__", str(function))
+    if function in (torch.autograd.backward, torch.autograd.grad):
+        _refuse_first(lambda each: each.refusal(f"the inputs of {name}()"), (*arguments, *named.values()))
+    changed = [*arguments, *named.values()][:1] if _is_edit(name) or named.get("inplace") else []
+    _refuse_first(StandIn.edit_refusal, (*changed, named.get("out")))
+    arguments, named = map_arguments(StandIn, lambda each: each.whole(f"{name}()"), arguments, named)
+    return function(*arguments, **named)
+
+
+def _refuse_first(refusal: Callable[[StandIn], ModelError], values: tuple[Any, ...]) -> None:
+    """Raise an error if there is a stand-in among the values."""
+
+    def refuse(stand_in: StandIn) -> NoReturn:
+        raise refusal(stand_in)
+
+    map_arguments(StandIn, refuse, values, {})
+
+
+def map_arguments(
+    kind: type, change: Callable[[Any], Any], arguments: tuple[Any, ...], named: Mapping[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Change the arguments of one type. Like PyTorch, this also looks into lists and tuples."""
+
+    def changed(value: Any) -> Any:
+        if type(value) in (list, tuple):
+            return type(value)(map(changed, value))
+        return change(value) if isinstance(value, kind) else value
+
+    return changed(tuple(arguments)), {name: changed(value) for name, value in named.items()}
 
 
 def check_not_loaded(module: torch.nn.Module) -> None:

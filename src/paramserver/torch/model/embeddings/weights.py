@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -11,11 +12,21 @@ from typing import Any, NamedTuple
 
 import torch
 
+from paramserver.torch.model.embeddings.initial_std import RecordingWeight
 from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors.embeddings import Table
 
+log = logging.getLogger(__name__)
+
+#: An attribute of a loaded layer: the `Table.scale` that it was trained with.
+TRAINED_SCALE = "_trained_scale"
+
 #: An attribute of the weights that `copy_without_rows` has moved to the meta device.
 _DROPPED = "has_dropped_rows"
+
+_RECORD_ADVICE = (
+    'import paramserver.torch before you create the layer with device="meta", or set the layer\'s initial_std'
+)
 
 
 class SparseWeight(NamedTuple):
@@ -63,12 +74,42 @@ def _describe(name: str, parameter: torch.nn.Parameter, layers: list[torch.nn.Mo
     dim = parameter.shape[1]
     if not is_created_on_meta(parameter):
         return SparseWeight(parameter, layers, Table(dim), is_whole=True)
-    std = _shared_setting(name, layers, "initial_std", 1.0)
+    recorded = parameter.recorded_std if isinstance(parameter, RecordingWeight) else None
+    # `check_initial_rows` decides whether training may begin with the default.
+    std = _shared_setting(name, layers, "initial_std", 1.0 if recorded is None else recorded)
     if isinstance(std, bool) or not isinstance(std, Real) or not 0 <= float(std) < math.inf:
         raise ModelError(f"{name} has initial_std = {std!r}; a finite number of 0 or more is expected")
     # A uniform distribution on [−a, a) has the standard deviation a / √3.
-    table = Table(dim, math.sqrt(3) * float(std))
+    table = Table(dim, getattr(layers[0], TRAINED_SCALE, math.sqrt(3) * float(std)))
     return SparseWeight(parameter, layers, table, False, _shared_setting(name, layers, "padding_idx", None))
+
+
+def check_initial_rows(weights: Mapping[str, SparseWeight], warn: bool = True) -> None:
+    """Raise `ModelError` if the rows of a table on the meta device would not begin as the program has asked.
+
+    If the program's calls were not recorded and have left no trace, the rows begin as in PyTorch, with a warning.
+    """
+    unknown = []
+    for name, (parameter, layers, _, is_whole, padding) in weights.items():
+        if is_whole or _shared_setting(name, layers, "initial_std", None) is not None:
+            continue
+        if isinstance(parameter, RecordingWeight):
+            if parameter.recorded_std is None:
+                raise ModelError(
+                    f'{name} is on the device "meta", so the servers draw its rows, with mean 0. They cannot give it '
+                    "the values that the program has set: create it on a real device. If it is too large for that, set "
+                    "the layer's initial_std, and add any mean to the rows that you look up"
+                )
+        # The constructor draws the rows, and clears the padding row.
+        elif parameter._version > 1 + (padding is not None):
+            raise ModelError(f"{name} was initialised on the meta device, which keeps no values: {_RECORD_ADVICE}")
+        else:
+            unknown.append(name)
+    if unknown and warn:
+        log.warning(
+            "the rows of %s begin with std 1, because it is not known how the program has initialised them: %s",
+            *(", ".join(unknown), _RECORD_ADVICE),
+        )
 
 
 def is_created_on_meta(parameter: torch.nn.Parameter) -> bool:
@@ -128,7 +169,7 @@ def copy_without_rows(value: Any, weights: Mapping[str, SparseWeight]) -> Any:
     """Return a deep copy of a value that contains a module. In the copy, these weights are on the meta device."""
     memo: dict[int, Any] = {}
     for weight in weights.values():
-        empty = memo[id(weight.parameter)] = torch.nn.Parameter(torch.empty_like(weight.parameter, device="meta"))
         if weight.is_whole:
+            empty = memo[id(weight.parameter)] = torch.nn.Parameter(torch.empty_like(weight.parameter, device="meta"))
             setattr(empty, _DROPPED, True)
     return copy.deepcopy(value, memo)
