@@ -15,6 +15,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_, parametrize, prune
 
 import paramserver as ps  # noqa: E402
 from paramserver.torch import connect  # noqa: E402
+from paramserver.torch.model.random_numbers import seeded  # noqa: E402
 from tests.support.processes.torch_ranks import largest_difference  # noqa: E402
 
 X = torch.linspace(-2, 2, 24).double().view(8, 3).sin()
@@ -63,10 +64,12 @@ def on_two_ranks(job, models, body, steps, **settings):
             errors.append(error)
 
     threads = [Thread(target=loop, args=(rank,)) for rank in range(2)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    # The ranks may restore the global generators in the wrong order.
+    with seeded(0):
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
     if errors:
         raise errors[0]
     return models[0].state_dict()
