@@ -31,7 +31,7 @@ def last_score(folder: Path, *arguments: str) -> float:
     command = [sys.executable, *arguments]
     done = subprocess.run(command, cwd=folder, env=subprocess_env(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert "[rank" not in done.stderr
+    assert not [line for line in done.stderr.splitlines() if "[rank" in line and "divide each batch" not in line]
     return float(done.stdout.split()[-1])
 
 

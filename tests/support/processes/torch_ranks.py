@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import re
 import signal
 import sys
 import uuid
@@ -60,8 +61,12 @@ class Ranks:
         until(have_ended, "the ranks", 2 * DEADLINE_S)
         return [torch.load(self._file(rank, "pt")) for rank in range(len(self._processes))]
 
-    def output(self) -> str:
+    def whole_output(self) -> str:
         return "".join(self._file(rank, "log").read_text(encoding="utf-8") for rank in range(len(self._processes)))
+
+    def output(self) -> str:
+        """Return what the ranks have written, without the line that says how they share the batches."""
+        return re.sub(r".* ranks (divide each|takes a whole) batch of .*\n", "", self.whole_output())
 
 
 def _is_first_visit(point: str) -> bool:

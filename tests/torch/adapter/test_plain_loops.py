@@ -56,13 +56,13 @@ def masked_tokens(job: dict[str, Any], rows: int = 35, habit: str = "") -> float
                 for inputs, labels in zip(x.split(size), y.split(size), strict=True):
                     scores = model(inputs, habit != "unused layer" or run.step % 2)
                     (cross_entropy(scores, labels, reduction="sum") / count.clamp(min=1)).backward()
-                if habit == "clip in the loop":
-                    nn.utils.clip_grad_norm_(model.parameters(), 0.5)
                 run.push(samples=None if habit == "no samples" else count)
     return largest_difference(model.state_dict(), plain.state_dict())
 
 
-@pytest.mark.parametrize(("rows", "habit"), [(35, ""), (33, "accumulation"), (35, "clip_norm")])
+@pytest.mark.parametrize(
+    ("rows", "habit"), [(35, ""), (33, "accumulation"), (35, "clip_norm"), (35, "no samples"), (35, "unused layer")]
+)
 def test_tied_weights_masked_losses_and_a_last_batch_too_small_for_all_ranks(
     cluster: Cluster, address: str, rows: int, habit: str
 ) -> None:
@@ -70,18 +70,6 @@ def test_tied_weights_masked_losses_and_a_last_batch_too_small_for_all_ranks(
     # PyTorch adds 1e-6 to the norm by which it clips.
     assert max(ranks.results()) < (1e-6 if habit == "clip_norm" else 1e-13)
     assert not ranks.output()
-
-
-@pytest.mark.parametrize(
-    ("habit", "warning"),
-    [("clip in the loop", "pass clip_norm"), ("unused layer", "middle.weight has no gradient"), ("no samples", "")],
-)
-def test_three_habits_change_the_result_and_those_that_can_be_seen_get_one_warning(
-    cluster: Cluster, address: str, habit: str, warning: str
-) -> None:
-    ranks = Ranks(cluster, address, masked_tokens, 2, habit=habit)
-    assert min(ranks.results()) > 1e-3
-    assert [warning in line for line in ranks.output().splitlines()] == ([True, True] if warning else [])
 
 
 def tables(job: dict[str, Any], way: str = "") -> list[float]:
