@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader  # noqa: E402
 
 import paramserver as ps  # noqa: E402
 from paramserver.torch import connect  # noqa: E402
-from paramserver.torch.adapter.routes import Routes  # noqa: E402
+from paramserver.torch.adapter.embeddings.routes import Routes  # noqa: E402
 from tests.support.processes.servers import Servers  # noqa: E402
 from tests.support.processes.torch_ranks import Ranks, die, largest_difference, pause  # noqa: E402
 
@@ -168,7 +168,7 @@ def test_a_table_that_the_loop_pulls_itself_may_lie_between_those_of_the_model(j
 
 @pytest.mark.parametrize(("limit", "reads"), [(1000, 1), (160, 4), (32, 19)])
 def test_small_tables_come_back_in_one_read_and_large_ones_in_blocks(job, pulls, monkeypatch, limit, reads):
-    monkeypatch.setattr("paramserver.torch.adapter.tables.MAX_SELECTED_KEYS", limit)
+    monkeypatch.setattr("paramserver.torch.adapter.embeddings.tables.MAX_SELECTED_KEYS", limit)
     model = Model("columns")
     before = copy.deepcopy(model.state_dict())
     stale = [each.data for name, each in model.named_parameters() if not name.startswith("head.")]

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -15,9 +14,10 @@ from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from paramserver.torch.adapter.data_edits import DataEdits
+from paramserver.torch.adapter.gradient_checks import GradientChecks
 from paramserver.torch.model.layers import STEP_COUNTER_NAME
 from paramserver.wire.errors import ModelError, RequestError
-from paramserver.wire.job.optimizer_section import OptimizerSection
+from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 
 log = logging.getLogger(__name__)
@@ -62,6 +62,9 @@ class Dense:
         RequestError: if a pattern matches nothing, or a parameter cannot be trained.
     """
 
+    #: `watch` sets this.
+    _gradient_checks: GradientChecks
+
     def __init__(self, model: nn.Module, tables: Collection[str], patterns: Sequence[str]) -> None:
         parameters = {name: each for name, each in model.named_parameters() if name not in tables}
         for name, parameter in parameters.items():
@@ -88,27 +91,17 @@ class Dense:
         self._first_parameters = [*model.parameters()]
         #: The modules' own dicts of their parts and parameters, and what they held when they were last checked.
         self._parts = self._known_parts = list[Any]()
-        self._weight_edits, self._gradient_edits = DataEdits(), DataEdits()
+        self._weight_edits = DataEdits()
         self._loads = 0
-        #: `watch` sets these.
-        self._has_other_ranks = False
-        self._optimizer = OptimizerSection()
-        #: The ids of the gradient hooks that were found to be linear.
-        self._linear_hooks: set[int] = set()
         #: The averaged tensors as `load` received them.
         self._loaded: dict[str, Array] = {}
-        #: Each gradient and its version, as the last backward pass has left them.
-        self._computed: dict[str, tuple[Tensor, int]] = {}
-        self._warned: set[str] = set()
+        self._has_warned = False
 
-    def watch(self, stack: ExitStack, workers: int, optimizer: OptimizerSection) -> None:
+    def watch(self, stack: ExitStack, job: Job) -> None:
         """Detect a local optimizer and edits until the stack is closed."""
-        self._has_other_ranks, self._optimizer = workers > 1, optimizer
         stack.enter_context(register_optimizer_step_pre_hook(self._refuse_optimizer))
         stack.enter_context(self._weight_edits.active())
-        stack.enter_context(self._gradient_edits.active())
-        for name, parameter in self.trained.items():
-            stack.enter_context(parameter.register_post_accumulate_grad_hook(partial(self._note_gradient, name)))
+        self._gradient_checks = GradientChecks(self.trained, job, stack)
 
     def _refuse_optimizer(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         own = {*self._first_parameters, *self._model.parameters()}
@@ -117,11 +110,6 @@ class Dense:
                 f"the loop steps its own {type(optimizer).__name__}, but the server has the optimizer: remove yours "
                 'and its scheduler, and pass their settings to connect, as in optimizer="adam", learning_rate=0.01'
             )
-
-    def _note_gradient(self, name: str, parameter: Tensor) -> None:
-        self._computed[name] = parameter.grad, parameter.grad._version
-        if self._has_other_ranks:
-            self._gradient_edits.watch(parameter.grad)
 
     def first_values(self) -> dict[str, Array]:
         """Return the model's own values, for `init`."""
@@ -157,16 +145,16 @@ class Dense:
         """Drop what was computed between the steps, and warn of changes that a restarted rank would not repeat."""
         self._drop_gradients()
         for name, slot in self.averaged.items():
-            if slot.has_changed:
-                self._warn_once(
+            if slot.has_changed and not self._has_warned:
+                self._has_warned = True
+                log.warning(
                     "%s has changed between two steps, so a restart can change the result. Call model.eval() before "
                     "you validate, and update moving averages before run.push",
                     name,
                 )
 
     def _drop_gradients(self) -> None:
-        self._computed = {}
-        self._gradient_edits.clear()
+        self._gradient_checks.clear()
         for parameter in self.trained.values():
             parameter.grad = None
 
@@ -180,7 +168,7 @@ class Dense:
                 )
         for name, slot in self._protected.items():
             if slot.has_changed or self._weight_edits.has_changed(slot.marked):
-                raise ModelError(_explain_edit(name, name in self.trained))
+                raise ModelError(_explain_edit(name, slot.marked.requires_grad))
         if not self._parts or self._known_parts != [*map(_ids, self._parts)]:
             self._check_parts()
 
@@ -204,50 +192,14 @@ class Dense:
         Raises:
             ModelError: if the server would make another step of a gradient than PyTorch does.
         """
+        self._gradient_checks.check()
         gradient: dict[str, Any] = {}
         for name, slot in self.averaged.items():
             loaded = self._loaded[name] if slot.tensor.is_floating_point() else np.rint(self._loaded[name])
             gradient[name] = loaded - self._as_array(slot.tensor)
         for name, parameter in self.trained.items():
-            if (values := parameter.grad) is None:
-                gradient[name] = None
-                continue
-            if values.is_sparse:
-                self._check_sparse(name)
-            if self._has_other_ranks:
-                self._check_unedited(name, parameter, values)
-            gradient[name] = self._as_array(values)
+            gradient[name] = None if (values := parameter.grad) is None else self._as_array(values)
         return gradient
-
-    def _check_sparse(self, name: str) -> None:
-        text = "%s has a sparse gradient, but is not a table, so all its rows are sent and updated in each step. "
-        text += "To make it a table, use an nn.Embedding with sparse=True, outside TorchScript"
-        # With the other optimizers, PyTorch treats the missing rows as zeros too.
-        if self._optimizer.of_group(self._optimizer.groups_of([name])[name]).name in ("adam", "adamw"):
-            raise ModelError(f"unlike with SparseAdam, {text % name}")
-        self._warn_once(text, name)
-
-    def _check_unedited(self, name: str, parameter: Tensor, values: Tensor) -> None:
-        """Refuse what gives another result on each rank's gradient than on their mean, as clipping does."""
-        computed, version = self._computed.get(name, (values, values._version))
-        if computed is not values or version != values._version or self._gradient_edits.has_changed(values):
-            raise ModelError(
-                f"the loop changes the .grad of {name}, which is only this rank's part of the gradient. To clip, pass "
-                "clip_norm to connect instead. To scale or to add a penalty, change the loss. To mask, use "
-                "register_hook. To leave a layer out of a step, set its .grad to None, as zero_grad() does"
-            )
-        for key, hook in (parameter._backward_hooks or {}).items():
-            if key not in self._linear_hooks and not _is_linear(hook, values):
-                raise ModelError(
-                    f"a hook changes the gradient of {name} in a way that is not linear, but sees only this rank's "
-                    "part of it. To clip, pass clip_norm to connect instead"
-                )
-            self._linear_hooks.add(key)
-
-    def _warn_once(self, text: str, name: str) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
-            log.warning(text, name)
 
 
 def _explain_edit(name: str, is_trained: bool) -> str:
@@ -263,14 +215,6 @@ def _explain_edit(name: str, is_trained: bool) -> str:
 
 def _ids(parts: Mapping[str, object]) -> list[int]:
     return [*map(id, parts.values())]
-
-
-def _is_linear(hook: Callable[[Tensor], Tensor | None], gradient: Tensor) -> bool:
-    """Return whether a hook maps the mean of two gradients to the mean of their results. It may only read them."""
-    if gradient.is_sparse or hook(gradient.clone()) is None:
-        return True
-    low, middle, high = (hook(torch.full_like(gradient, value)) for value in (0, 2**10, 2**11))
-    return middle is None or bool(torch.allclose(low + high, 2 * middle, rtol=0.02))  # type: ignore[operator]
 
 
 def _is_statistic(name: str, buffer: Tensor, dtype: torch.dtype) -> bool:

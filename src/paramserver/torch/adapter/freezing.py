@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 from torch import nn
 
-from paramserver.torch.adapter.tables import Tables
+from paramserver.torch.adapter.embeddings.tables import Tables
 from paramserver.wire.errors import ModelError
 
 

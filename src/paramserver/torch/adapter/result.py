@@ -13,7 +13,7 @@ import torch
 from paramserver.models.files.saved_files import THETA_FILE, write_theta
 from paramserver.system.mapped_files import content_of
 from paramserver.torch.adapter.constants import DIGEST_NAME, constants_of, digest_of, is_storable, zero_rows_name
-from paramserver.torch.adapter.tables import check_own_weights
+from paramserver.torch.adapter.embeddings.tables import check_own_weights
 from paramserver.torch.model.embeddings.export import with_whole_weights
 from paramserver.torch.model.embeddings.weights import check_meta_tensors, sparse_weights
 from paramserver.torch.model.layers import without_compiler

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from paramserver.torch.adapter.pulled_rows import Found, PulledRows
-from paramserver.torch.adapter.routes import LookupId
-from paramserver.torch.adapter.row_gradients import IGNORED, Lookup, keep_gradients, sum_gradients
-from paramserver.torch.adapter.shown_gradients import ShownGradient
-from paramserver.torch.adapter.table_groups import Indices, TableGroup
+from paramserver.torch.adapter.embeddings.pulled_rows import Found, PulledRows
+from paramserver.torch.adapter.embeddings.routes import LookupId
+from paramserver.torch.adapter.embeddings.row_gradients import IGNORED, Lookup, keep_gradients, sum_gradients
+from paramserver.torch.adapter.embeddings.shown_gradients import ShownGradient
+from paramserver.torch.adapter.embeddings.table_groups import Indices, TableGroup
 from paramserver.torch.model.embeddings.stand_in import call_with_rows
 from paramserver.torch.model.embeddings.weights import SparseWeight
 from paramserver.wire.tensors.embeddings import Keys

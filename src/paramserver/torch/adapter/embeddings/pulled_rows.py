@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from paramserver.torch.adapter.routes import LookupId, Routes, tensors_in
-from paramserver.torch.adapter.table_groups import Indices, SortedKeys, TableGroup
+from paramserver.torch.adapter.embeddings.routes import LookupId, Routes, tensors_in
+from paramserver.torch.adapter.embeddings.table_groups import Indices, SortedKeys, TableGroup
 from paramserver.torch.model.embeddings.stand_in import check_range
 from paramserver.torch.model.embeddings.weights import SparseWeight
 from paramserver.wire.tensors.embeddings import Keys

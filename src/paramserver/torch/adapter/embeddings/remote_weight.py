@@ -12,7 +12,7 @@ from typing import Any, NoReturn, Protocol, Self
 import torch
 from torch import Tensor, nn
 
-from paramserver.torch.adapter.shown_gradients import GRADIENT_ADVICE
+from paramserver.torch.adapter.embeddings.shown_gradients import GRADIENT_ADVICE
 from paramserver.torch.model.embeddings.stand_in import StandIn, call_with_stand_ins, map_arguments, uncompiled
 from paramserver.torch.model.embeddings.weights import SparseWeight, replaced
 from paramserver.wire.errors import ModelError

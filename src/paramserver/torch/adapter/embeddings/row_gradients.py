@@ -14,8 +14,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from paramserver.torch.adapter.routes import LookupId
-from paramserver.torch.adapter.table_groups import Indices, SortedKeys, TableGroup
+from paramserver.torch.adapter.embeddings.routes import LookupId
+from paramserver.torch.adapter.embeddings.table_groups import Indices, SortedKeys, TableGroup
 from paramserver.wire.tensors.embeddings import Keys
 from paramserver.worker.exchange.row_bundles import BundleRows
 

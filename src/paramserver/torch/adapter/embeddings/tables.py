@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 from paramserver.pull_push.arrays import checked_keys
 from paramserver.pull_push.connection import Connection
-from paramserver.torch.adapter.lookups import TrainingLookups, look_up
-from paramserver.torch.adapter.pulled_rows import PulledRows
-from paramserver.torch.adapter.remote_weight import SAVE_ADVICE, RemoteWeight, refuse_copy, refuse_hook
-from paramserver.torch.adapter.table_groups import group_tables
+from paramserver.torch.adapter.embeddings.lookups import TrainingLookups, look_up
+from paramserver.torch.adapter.embeddings.pulled_rows import PulledRows
+from paramserver.torch.adapter.embeddings.remote_weight import SAVE_ADVICE, RemoteWeight, refuse_copy, refuse_hook
+from paramserver.torch.adapter.embeddings.table_groups import group_tables
 from paramserver.torch.model.embeddings.main_memory import connect_to_device
 from paramserver.torch.model.embeddings.stand_in import StandIn, uncompiled
 from paramserver.torch.model.embeddings.weights import (

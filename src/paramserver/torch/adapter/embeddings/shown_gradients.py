@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paramserver.torch.adapter.row_gradients import Lookup, sum_gradients
+from paramserver.torch.adapter.embeddings.row_gradients import Lookup, sum_gradients
 from paramserver.torch.model.embeddings.weights import SparseWeight
 from paramserver.wire.errors import ModelError
 
