@@ -20,12 +20,16 @@ from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import BUILT_IN, Methods
 from paramserver.wire.job.program import layout_of, program_job, tables_of
 from paramserver.wire.tensors.embeddings import Table
-from tests.server.partition.test_rounds import OPTIMIZERS
+from tests.support.oracles.scalar_optimizers import CASES
 
 RANKS, STEPS = 3, 20
 SHAPES = {"a": (3,), "b": (0,), "c": (11,), "d": (1,), "e": (9,)}
 KEYS = np.arange(4)
 NAMES = [*SHAPES, "t"]
+OPTIMIZERS = {
+    case: {"optimizer" if key == "name" else key: value for key, value in settings.items()}
+    for case, settings in CASES.items()
+}
 GROUPS = [{"tensors": ["c", "d"], "learning_rate": 0.3}]
 
 
