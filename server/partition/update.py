@@ -266,20 +266,35 @@ class Updater:
                 state = slice_state(self.state, place.start, place.stop)
                 groups = self._group_ranges[index] if self._group_ranges else ()
                 terms = blocks[index]
-                if not has_skips:
+                if has_skips:
+                    self._update_pieces(place, block, terms, scale, state, groups, info, *buffers)
+                else:
                     self._update(block, terms, scale, state, groups, info, *buffers)
-                for piece, count in self._skip_ranges.within(place) if has_skips else ():
-                    own_state = slice_state(state, piece.start, piece.stop)
-                    if count != SKIPPED:
-                        own_terms, own_info = [each[piece] for each in terms], without_skipped(info, count)
-                        own_groups = [own for each in groups if (own := each.within(piece)).size]
-                        self._update(block[piece], own_terms, scale, own_state, own_groups, own_info, *buffers)
-                    elif info.part is not None and info.part.is_first:
-                        begin_without_gradient(block[piece], own_state)
                 if sweeps:
                     drop_subnormal(state, buffers[0])
 
         self.run_on_threads(update_share)
+
+    def _update_pieces(
+        self,
+        place: slice,
+        theta: Array,
+        terms: Terms,
+        scale: float,
+        state: State,
+        groups: Sequence[GroupRange],
+        info: StepInfo,
+        *buffers: Array,
+    ) -> None:
+        """Update a block whose tensors may have been skipped, now or earlier."""
+        for piece, count in self._skip_ranges.within(place):
+            own_state = slice_state(state, piece.start, piece.stop)
+            if count != SKIPPED:
+                own_terms, own_info = [each[piece] for each in terms], without_skipped(info, count)
+                own_groups = [own for each in groups if (own := each.within(piece)).size]
+                self._update(theta[piece], own_terms, scale, own_state, own_groups, own_info, *buffers)
+            elif info.part is not None and info.part.is_first:
+                begin_without_gradient(theta[piece], own_state)
 
     def _update(
         self,

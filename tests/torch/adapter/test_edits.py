@@ -28,6 +28,7 @@ def network():
     model = nn.Sequential(nn.Linear(3, 3), nn.Tanh(), nn.Linear(3, 1)).double()
     model[0].bias.requires_grad_(False)
     model.register_buffer("order", torch.arange(3))
+    model.register_buffer("strided", torch.arange(6)[::7])
     return model
 
 

@@ -102,6 +102,17 @@ def compiled(b: Batch, **options: Any) -> Any:
     return torch.compile(cross_entropy, backend="aot_eager")(b.scores.flatten(0, 1), b.y.flatten(), **options)
 
 
+def two_tasks(b: Batch) -> Any:
+    return torch.stack([cross_entropy(b.first, b.labels), b.errors.mean()])
+
+
+def with_moved_inputs(b: Batch) -> Any:
+    inputs = b.model.tokens(b.x[:, 0]).detach().requires_grad_()
+    b.model.head(inputs).sin().sum().backward()
+    b.model.zero_grad()
+    return cross_entropy(b.model.head(inputs.detach() + inputs.grad), b.labels, WEIGHTS)
+
+
 #: Each returns a loss, or several to propagate one after the other.
 EXACT: dict[str, Callable[[Batch], Any]] = {
     "class weights": lambda b: b.weighted(),
@@ -145,7 +156,18 @@ EXACT: dict[str, Callable[[Batch], Any]] = {
     "pieces": lambda b: [(each.errors.mean() + each.divergence()) * each.n / b.n for each in b.pieces(7)],
     "pieces at once": lambda b: sum(each.errors.mean() * (each.n / b.n) for each in b.pieces(2)),
     "divergences of pieces": lambda b: [each.divergence() * each.n / b.n for each in b.pieces(2)],
-    "summed pieces": lambda b: [0.03 * each.errors.sum() for each in b.pieces(3)],
+    "summed pieces": lambda b: [0.03 * mse_loss(each.values, each.scores, reduction="sum") for each in b.pieces(3)],
+    "learnt weights of tasks": lambda b: (b.model.scale.exp() * two_tasks(b) - b.model.scale).sum(),
+    "weights of tasks": lambda b: (two_tasks(b) * torch.tensor([0.7, 0.3])).sum() + (two_tasks(b) * WEIGHTS[:2]).mean(),
+    "one loss in a vector": lambda b: (torch.zeros(1) + b.errors.mean()).sum(),
+    "gathered loss": lambda b: b.weighted().unsqueeze(0).mean(),
+    "inner inverse": lambda b: (b.errors * (1 / b.n)).sum() + (b.errors / (2 * b.n)).sum(),
+    "equal weights": lambda b: (b.errors.sum((1, 2)) * torch.full((b.n,), 1 / b.n, dtype=torch.float64)).sum(),
+    "mean as second operand": lambda b: (b.model.scale.exp() * b.errors.mean(0)).sum(),
+    "selected parameters": lambda b: b.errors.mean() + 0.3 * b.model.head.weight[[0, 2, 1, 0]].square().sum(),
+    "penalty on all rows": lambda b: b.errors.mean() + 0.3 * b.model.tokens(torch.arange(9)).square().sum(),
+    "ratio of means": lambda b: tagged(b, lambda: (b.errors.sum(2) * b.mask).mean() / b.mask.double().mean()),
+    "gradient of inputs": with_moved_inputs,
     "summed pieces by rows": lambda b: [each.errors.sum() / b.n for each in b.pieces(2)],
     "summed pieces by tags": lambda b: [each.tagging(reduction="sum") / b.mask.sum() for each in b.pieces(3)],
     "weighted pieces": lambda b: [
@@ -169,6 +191,7 @@ MIXED: dict[str, Callable[[Batch], Any]] = {
 UNCLEAR: dict[str, Callable[[Batch], Any]] = {
     "by batch_size": lambda b: b.errors.sum() / BATCH_SIZE + 0.03 * b.scores.sum(),
     "by a number": lambda b: b.errors[b.labels > 0].sum() / (13 * int((b.labels > 0).sum()) + 0.5),
+    "handwritten pieces": lambda b: [0.03 * each.errors.sum() for each in b.pieces(5)],
     "times a share": lambda b: 0.3 / b.n * b.errors.sum(),
     "normalised weights": lambda b: (b.errors * (b.values / b.values.sum())).sum(),
     "times a tensor": lambda b: b.errors.sum() * torch.tensor(0.03),
@@ -240,8 +263,13 @@ def test_a_loss_gives_the_result_of_its_plain_loop(
 
 @pytest.mark.parametrize("name", [*MIXED, *UNCLEAR])
 def test_a_loss_that_the_parts_cannot_give_is_refused_at_the_first_push(job: Job, name: str) -> None:
-    with pytest.raises(ps.ModelError, match="pass split=False" if name in MIXED else "by run.workers"):
+    with pytest.raises(ps.ModelError, match="pass split=False" if name in MIXED else "batch_size / len"):
         train(job | {"workers": 3}, lambda run, b: run.push(backward(LOSSES[name](b))), Tagger(), loader())
+
+
+def test_a_round_factor_that_equals_one_over_the_rows_is_refused(job: Job) -> None:
+    with pytest.raises(ps.ModelError, match="batch_size / len"):
+        train(job | {"workers": 2}, lambda run, b: run.push(backward(0.1 * b.errors.sum())), Tagger(), loader(20))
 
 
 def follow_advice(job: Job) -> dict[str, float]:
@@ -257,6 +285,16 @@ def follow_advice(job: Job) -> dict[str, float]:
     def pushing(loss_of: Any, samples_of: Any = lambda _: None, factor: int = 1) -> Any:
         return lambda run, b: run.push(backward(factor * loss_of(b)), samples=samples_of(b))
 
+    def as_whole_batch(loss_of: Any) -> Any:
+        def step(run: Any, b: Batch) -> None:
+            losses = loss_of(b)
+            run.push(backward([each * run.batch_size / b.n for each in (losses if type(losses) is list else [losses])]))
+
+        return step
+
+    def tenth(b: Batch) -> Any:
+        return 0.1 * b.errors.mean((1, 2)).sum()
+
     def by_count(b: Batch) -> Any:
         return b.errors[b.labels > 0].sum() / (12.5 * count(b) or 1)
 
@@ -270,14 +308,21 @@ def follow_advice(job: Job) -> dict[str, float]:
         return b.errors.mean() + b.model(torch.arange(5)).square().mean()
 
     numbers = itertools.count()
-    mixed, constant, summed = MIXED["weights and squares"], UNCLEAR["by batch_size"], EXACT["sum"]
+    mixed, inverse, summed = MIXED["weights and squares"], EXACT["sum times inverse"], EXACT["sum"]
     whole = DataLoader(torch.utils.data.Subset(loader().dataset, range(72)), 12)
     return {
         "split=False": difference(mixed, pushing(mixed), whole, accumulated=2),
         "as DDP": difference(lambda b: sum(map(mixed, b.pieces(6))) / 2, pushing(mixed, lambda b: b.n), whole),
         "no batch": difference(with_fixed_points, pushing(with_fixed_points, lambda b: b.n), loader()),
         "a count": difference(by_count, pushing(by_count, count), loader()),
-        "a constant": difference(constant, pushing(constant, lambda _: 1, factor=2), loader()),
+        **{
+            name: difference(UNCLEAR[name], as_whole_batch(UNCLEAR[name]), loader())
+            for name in ("by batch_size", "handwritten pieces", "times a tensor")
+        },
+        "a round factor": difference(tenth, as_whole_batch(tenth), loader(20)),
+        # Only the last batch has parts of ten rows.
+        "a round factor at the end": difference(tenth, pushing(tenth), loader(54)),
+        "an inverse at the end": difference(inverse, pushing(inverse), loader(54)),
         "samples undo the scaling": difference(summed, pushing(summed, lambda _: 1, factor=2), loader()),
         "normalised": difference(normalised, pushing(normalised, lambda b: (1 + b.labels).sum()), loader()),
         "divided": difference(sum_and_penalty, pushing(sum_and_penalty, lambda b: b.n), loader()),

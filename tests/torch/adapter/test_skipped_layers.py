@@ -199,6 +199,29 @@ def test_unused_layers_and_skipped_batches_equal_the_plain_loop(job):
     assert largest_difference(model.state_dict(), plain.state_dict()) < 1e-14
 
 
+def test_a_gan_that_keeps_its_graph_across_a_push_is_told_why_that_fails(job):
+    model, loader = gan()
+    with pytest.raises(RuntimeError, match="forward pass each"), connect(model, loader, epochs=1, **job) as run:  # noqa: PT012
+        for _ in run.epochs():
+            for noise, _ in run.batches():
+                drawn = model.generator(noise)
+                model.critic(drawn.detach()).mean().backward()
+                run.push()
+                model.critic(drawn).mean().backward()
+
+
+def test_a_model_may_be_frozen_for_validation(job):
+    model, loader = pretrained()
+    with connect(model, loader, epochs=2, **ADAMW, **job) as run:
+        for _ in run.epochs():
+            model.requires_grad_(True)
+            for x, y in run.batches():
+                mse_loss(model(x), y).backward()
+                run.push()
+            model.requires_grad_(False)
+    assert run.step == 9
+
+
 def test_what_a_restart_would_lose_is_refused(job):
     model, loader = pretrained()
     model[0].requires_grad_(False)

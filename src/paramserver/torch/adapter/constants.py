@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from paramserver.torch.adapter.data_edits import flat
 from paramserver.wire.errors import ModelError
 from paramserver.wire.job.program_section import MODEL_PREFIX
 
@@ -53,7 +54,7 @@ def digest_of(tensors: Mapping[str, Tensor]) -> int:
             for part in parts:
                 add(part)
         else:
-            digest.update(tensor.detach().cpu().resolve_conj().flatten().contiguous().view(torch.uint8).numpy())
+            digest.update(flat(tensor.detach().cpu()).view(torch.uint8).numpy())
 
     for name in sorted(tensors):
         digest.update(name.encode())

@@ -77,10 +77,15 @@ def _set_data(tensor: Tensor, values: Tensor) -> None:
     _DATA.__set__(tensor, values)
 
 
+def flat(tensor: Tensor) -> Tensor:
+    """Return the values as a vector that can be viewed as another type. `flatten` keeps the stride of a single one."""
+    return tensor.resolve_conj().contiguous().as_strided((tensor.numel(),), (1,))
+
+
 def _checksum(tensor: Tensor) -> object:
     """Return a summary of a tensor's bits that is the same on every device."""
     values = tensor.detach() if tensor.layout is torch.strided else tensor.detach().to_sparse().coalesce().values()
-    bits = values.contiguous().view(-1).view(_INTEGER_TYPES.get(values.itemsize, torch.int32))
+    bits = flat(values).view(_INTEGER_TYPES.get(values.itemsize, torch.int32))
     # On a CPU, PyTorch would convert all values to int64 first.
     total = bits.numpy().sum(dtype=np.int64) if bits.is_cpu else bits.sum()
     return tensor.dtype, tensor.shape, int(total)

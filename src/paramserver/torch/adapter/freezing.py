@@ -1,7 +1,7 @@
 """Keeps the layers that a loop has frozen through restarts, although `if epoch == 2: unfreeze()` does not run again.
 
 Each push tells the server what is frozen, as its position. A rank that continues elsewhere than after its last push
-takes the flags from there. Code that follows a push is never repeated, so it must not change them.
+takes the flags from there. Code that follows a push is never repeated, so its changes must not last.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ class Freezing:
         self.is_used = False
         #: The flags at the last push.
         self._pushed = b""
-        #: Whether the loop is at the top of an epoch or before its first step, where it may change the flags.
-        self._may_change = True
+        #: The flags when the next epoch or step began; None until then.
+        self._resumed: bytes | None = None
 
     def _flags(self) -> bytes:
         frozen = self._tables.frozen()
@@ -39,10 +39,21 @@ class Freezing:
         return bytes(dense + [name not in frozen for name in self._names[len(dense) :]])
 
     def position(self, stored: str) -> str:
-        """Return the position for a push; empty if the one that the server has `stored` is still right."""
+        """Return the position for a push; empty if the one that the server has `stored` is still right.
+
+        Raises:
+            ModelError: if a change that has followed the last push is still in force.
+        """
         flags = self._flags()
+        if self._resumed is not None and self._resumed != self._pushed:
+            for name, old, late, new in zip(self._names, self._pushed, self._resumed, flags, strict=True):
+                if old != late == new:
+                    raise ModelError(
+                        f"the loop freezes or unfreezes {name} after run.push, which a restarted rank would miss: do "
+                        "this at the top of the next epoch or step instead, or between backward() and run.push"
+                    )
         self.is_used |= flags != self._first
-        self._pushed, self._may_change = flags, False
+        self._pushed, self._resumed = flags, None
         position = base64.b64encode(zlib.compress(flags)).decode() if self.is_used else stored
         return "" if position == stored else position
 
@@ -52,17 +63,13 @@ class Freezing:
             self._first = self._flags()
         self.is_used |= bool(position)
         self._pushed = zlib.decompress(base64.b64decode(position)) if position else self._first
+        self._resumed = self._pushed
         flags = dict(zip(self._names, self._pushed, strict=True))
         for name, parameter in self._parameters.items():
             parameter.requires_grad_(bool(flags[name]))
         self._tables.freeze([name for name in self._tables.weights if not flags[name]])
 
-    def check_unchanged(self, allow_changes: bool) -> None:
-        """Raise `ModelError` if the flags have changed since the last push. Then allow changes until the next one."""
-        if not self._may_change and (flags := self._flags()) != self._pushed:
-            name = next(name for name, new, old in zip(self._names, flags, self._pushed, strict=True) if new != old)
-            raise ModelError(
-                f"the loop freezes or unfreezes {name} after run.push, which a restarted rank would miss: do this at "
-                "the top of the next epoch or step instead, or between backward() and run.push"
-            )
-        self._may_change |= allow_changes
+    def note_late_changes(self) -> None:
+        """Note the flags that the code after the last push has left. Call this when an epoch or a step begins."""
+        if self._resumed is None:
+            self._resumed = self._flags()

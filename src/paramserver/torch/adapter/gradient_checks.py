@@ -79,8 +79,9 @@ class GradientChecks:
         if computed is not gradient or version != gradient._version or self._edits.has_changed(gradient):
             raise ModelError(
                 f"the loop changes the .grad of {name}, which is only this rank's part of the gradient. To clip, pass "
-                "clip_norm to connect instead. To scale or to add a penalty, change the loss. To mask, use "
-                "register_hook. To leave a layer out of a step, set its .grad to None, as zero_grad() does"
+                "clip_norm to connect instead. To only read the norm, use get_total_norm. To scale or to add a "
+                "penalty, change the loss. To mask, use register_hook. To leave a layer out of a step, set its .grad "
+                "to None, as zero_grad() does"
             )
 
     def _check_hooks(self, name: str, parameter: Tensor) -> None:

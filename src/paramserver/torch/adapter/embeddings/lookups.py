@@ -139,6 +139,11 @@ class TrainingLookups:
         self._settle()
         return sum_gradients(self._made, dtype), {each.id[0] for each in self._made if each.gradient is not None}
 
+    @property
+    def has_gradient(self) -> bool:
+        """Whether a backward pass has reached any lookup."""
+        return any(each.gradient is not None for each in self._made)
+
     def _keep(self, lookups: Sequence[Lookup], gradients: Sequence[Tensor | None]) -> None:
         self._settle()
         if self._frozen:

@@ -227,6 +227,11 @@ class Tables:
         """Return the gradients of the rows that the step has looked up, and the tables that have a `.grad`."""
         return self._lookups.gradient(dtype)
 
+    @property
+    def has_gradient(self) -> bool:
+        """Whether any table has a gradient."""
+        return self._lookups.has_gradient
+
     def gradient_of(self, name: str) -> Tensor | None:
         """Return a table's `.grad`."""
         return self._lookups.gradient_of(name, self.weights[name])

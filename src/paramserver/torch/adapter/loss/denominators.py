@@ -9,14 +9,41 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
+import torch
 from torch import Tensor
 
 from paramserver.torch.adapter.batches import Part
+from paramserver.torch.adapter.loss.graph import operation
 from paramserver.torch.adapter.loss.terms import Term
 from paramserver.wire.errors import ModelError
 
 #: The weight of a rank without a target. With 0, a step in which no rank has one would lose a penalty's gradient.
 NO_TARGETS = 2.0**-70
+
+
+class Factors:
+    """Tells `0.01 * x.sum()` from `1 / len(x) * x.sum()` on a part of 100 rows, by the steps with other parts."""
+
+    def __init__(self) -> None:
+        #: For each number of rows, the factors of the sums in the latest step that had it.
+        self._seen: dict[int, set[float]] = {}
+
+    def resolved(self, terms: Sequence[Term], rows: int) -> list[Term]:
+        """Return the terms with 1 for each such factor that is a constant, and a tensor for each that is in doubt."""
+        others = [factors for count, factors in self._seen.items() if count != rows]
+        sums = [term for term in terms if term.kind == "sum"]
+        self._seen[rows] = {each for term in sums for each in term.factors if isinstance(each, float)}
+
+        def resolve(factor: Tensor | float) -> Tensor | float:
+            if not (isinstance(factor, float) and _inverses([factor], rows) and _is_round(factor)):
+                return factor
+            if not others:
+                return torch.tensor(factor, dtype=torch.float64)
+            return 1.0 if any(factor in each for each in others) else factor
+
+        return [
+            term._replace(factors=tuple(map(resolve, term.factors))) if term.kind == "sum" else term for term in terms
+        ]
 
 
 def sums_to_scale(terms: Sequence[Term], part: Part) -> list[Term]:
@@ -37,6 +64,8 @@ def denominator_of(terms: Sequence[Term], part: Part, is_zero: Callable[[], bool
         ModelError: if no single weight is right, or the graph does not tell which.
     """
     rows = len(part.rows)
+    if sum(term.piece for term in terms) == rows < part.batch_size:
+        raise ModelError(_explain_unclear("computed in pieces"))
     if len(terms) > 1 or terms[0].factors:
         of_batch = [term for term in terms if term.kind != "penalty"]
         # A loop may multiply a term by 0 to switch it off, or to stand in for a loss without targets.
@@ -44,7 +73,11 @@ def denominator_of(terms: Sequence[Term], part: Part, is_zero: Callable[[], bool
         if not terms:
             return NO_TARGETS if of_batch else rows
     if len(terms) == 1:
-        return _count(terms[0], part, is_zero) or NO_TARGETS
+        count = _count(terms[0], part, is_zero)
+        if terms[0].kind == "mean" and terms[0].divisors:
+            # As in `(losses * mask).mean() / mask.mean()`.
+            count *= math.prod(abs(each.item()) for each in terms[0].divisors if isinstance(each, Tensor))
+        return count or NO_TARGETS
     single_rows = _losses_of_single_rows(terms, part) if len(terms) >= part.sizes[0] else set()
     means = _pieces_of_means([term for term in terms if term.node not in single_rows], part, is_zero)
     totals = [rows, *means] if single_rows else means
@@ -83,7 +116,8 @@ def _count(term: Term, part: Part, is_zero: Callable[[], bool]) -> float:
         return term.denominator() if term.denominator else term.counts[0] if term.counts else len(part.rows)
     count = _count_of_sum(term, part)
     if count is None:
-        raise ModelError(_explain_unclear(_divisors(term, len(part.rows))))
+        divisors = _divisors(term, len(part.rows))
+        raise ModelError(_explain_unclear(f"divided by {max(divisors):g}" if divisors else "scaled by a number"))
     if isinstance(count, Tensor):
         count = abs(count.item())
         # `mask.sum().clamp(min=1)` hides a count of 0.
@@ -114,7 +148,7 @@ def _may_hide_rows(term: Term, rows: int) -> bool:
     if not any(not _is_round(each) and _is_round(each * rows) for each in term.factors):
         return False
     # PyTorch's label smoothing ends with this operation, and divides its factor by the number of classes.
-    return not term.node.next_functions[0][0].name().startswith("MaskedFill")
+    return operation(term.node.next_functions[0][0]) != "MaskedFill"
 
 
 def _is_round(number: float) -> bool:
@@ -123,9 +157,12 @@ def _is_round(number: float) -> bool:
 
 def _divisors(term: Term, rows: int) -> list[float]:
     """Return the Python numbers that divide a term, the innermost last. These include `1 / len(x)` as a factor."""
-    inverses = [1 / abs(each) for each in term.factors if isinstance(each, float) and 0 < abs(each) < 0.5]
-    counts = [float(count) for count in (rows, 2 * rows) for each in inverses if math.isclose(each, count)]
-    return counts + [abs(each) for each in term.divisors if isinstance(each, float)]
+    return _inverses(term.factors, rows) + [abs(each) for each in term.divisors if isinstance(each, float)]
+
+
+def _inverses(factors: Sequence[Tensor | float], rows: int) -> list[float]:
+    inverses = [1 / abs(each) for each in factors if isinstance(each, float) and 0 < abs(each) < 0.5]
+    return [float(count) for count in (rows, 2 * rows) for each in inverses if math.isclose(each, count)]
 
 
 def _losses_of_single_rows(terms: Sequence[Term], part: Part) -> set[object]:
@@ -158,10 +195,9 @@ def _explain_mixed(denominators: Sequence[float], rows: int) -> str:
     )
 
 
-def _explain_unclear(divisors: Sequence[float]) -> str:
-    how = f"divided by {max(divisors):g}" if divisors else "multiplied by a computed number"
+def _explain_unclear(how: str) -> str:
     return (
         f"the loss has a sum over this rank's part of the batch that is {how}, so it may be a mean or a sum. If it "
-        "is a mean, pass its number of terms to run.push, as in samples=count. If that number is a constant, such as "
-        "batch_size, multiply the sum by run.workers, and pass samples=1"
+        "is a mean, pass its number of terms to run.push, as in samples=count. If it is a sum, or is divided by a "
+        "constant, write `that_sum * run.batch_size / len(x)`, where x is this rank's part"
     )

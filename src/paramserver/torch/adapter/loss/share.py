@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from paramserver.torch.adapter.batches import Part
-from paramserver.torch.adapter.loss.denominators import NO_TARGETS, denominator_of, sums_to_scale
+from paramserver.torch.adapter.loss.denominators import NO_TARGETS, Factors, denominator_of, sums_to_scale
 from paramserver.torch.adapter.loss.interception import Interception
 from paramserver.torch.adapter.loss.terms import Term, terms_of
 from paramserver.wire.errors import ModelError
@@ -29,10 +29,13 @@ class Share:
 
     Args:
         averaged: the names in a push that are not gradients.
+        has_gradient: returns whether any parameter or table has a gradient.
     """
 
-    def __init__(self, averaged: Collection[str]) -> None:
+    def __init__(self, averaged: Collection[str], has_gradient: Callable[[], bool]) -> None:
         self._averaged = averaged
+        self._has_gradient = has_gradient
+        self._factors = Factors()
         self.begin_step(None)
 
     def watch(self, stack: ExitStack) -> None:
@@ -52,6 +55,9 @@ class Share:
     ) -> Any:
         if (part := self._part) is None:
             return original(tensors, grad_tensors, *more, **options)
+        if self._terms and not self._has_gradient():
+            # The earlier passes were for the inputs, as in adversarial training.
+            self.begin_step(part)
         terms = []
         for loss in tensors if isinstance(tensors, (list, tuple)) else (tensors,):
             if grad_tensors is None and isinstance(loss, Tensor):
@@ -59,13 +65,12 @@ class Share:
                 self._losses.append(loss)
             else:
                 terms.append(Term(None, "other"))
-        self._terms += terms
         hooks = []
-        for term in terms:
-            if term.kind == "sum":
-                hooks = [each.node.register_prehook(self._scale_up) for each in sums_to_scale(terms, part)]
-                self._scaled += len(hooks)
-                break
+        if any(term.kind == "sum" for term in terms):
+            terms = self._factors.resolved(terms, len(part.rows))
+            hooks = [each.node.register_prehook(self._scale_up) for each in sums_to_scale(terms, part)]
+            self._scaled += len(hooks)
+        self._terms += terms
         try:
             return original(tensors, grad_tensors, *more, **options)
         finally:
