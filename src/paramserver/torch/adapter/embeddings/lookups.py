@@ -31,7 +31,7 @@ _ANCHOR = torch.empty(0, device="cpu", requires_grad=True)
 _unsafe_view = torch.ops.aten._unsafe_view.default
 
 #: Takes the gradient of each output.
-_Keep = Callable[[Sequence[Tensor | None]], None]
+_Keep = Callable[[Sequence["Tensor | None"]], None]
 
 
 class _KeepGradients(torch.autograd.Function):  # type: ignore[misc]
