@@ -22,6 +22,7 @@ pytestmark = pytest.mark.usefixtures("project")
 
 #: The fields that the format has gained since it got its number. Each has a default, so the fixtures still open.
 ADDED_FIELDS = "given", "has_result", "defect", "has_connected", "ruined_steps", "has_leapt", "has_jumped", "round"
+ADDED_FIELDS += "position", "skips"
 #: The same for files, which may be missing.
 ADDED_FILES = ("run/programs/#/outcome.json",)
 
