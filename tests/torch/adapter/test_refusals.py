@@ -147,7 +147,7 @@ def test_a_loop_without_a_seed_is_told_what_to_do_before_and_after_its_restart(
         raise KeyboardInterrupt
     assert "call torch.manual_seed(0) before" in caplog.text
     torch.manual_seed(2**62)
-    advice = f"manual_seed.*not {first}.*call torch.manual_seed with a fixed number"
+    advice = f"call torch.manual_seed with a fixed number.*manual_seed.*not {first}"
     with pytest.raises(ps.RequestError, match=advice), connect(nn.Linear(3, 1), steps=5, **job):
         pass
 

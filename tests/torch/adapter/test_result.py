@@ -180,6 +180,33 @@ def test_a_job_refuses_other_constants_unless_it_is_too_old_to_know_them(
         saved(job, Constants(), IDS, file, finished_ok=True)
 
 
+def test_a_job_whose_rows_began_before_nn_init_counted_continues_with_them(
+    job: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def first_rows(steps: int, std: float, name: str = job["name"]) -> Any:
+        model = torch.nn.Embedding(2**40, 4, sparse=True, device="meta")
+        torch.nn.init.normal_(model.weight, std=std)
+        with connect(model, steps=steps, **job | {"name": name}) as run:
+            for step in run.steps():
+                model(torch.tensor([step])).sum().backward()
+                run.push()
+            return model(torch.arange(100, 200))
+
+    def as_earlier_release(address: str, fingerprint: dict[str, Any], **arguments: Any) -> Any:
+        earlier = {name: value for name, value in fingerprint.items() if not name.startswith("model.")}
+        return ps.connect(address, fingerprint=earlier, **arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("paramserver.torch.adapter.connect.connect_program", as_earlier_release)
+        expected = first_rows(2, 1.0)
+    assert expected.std() > 0.5
+    assert torch.equal(first_rows(4, 0.0), expected)
+    assert torch.equal(first_rows(6, 0.01), expected)
+    assert first_rows(2, 0.01, "new").std() < 0.02
+    with pytest.raises(ps.RequestError, match="table 'weight' is"):
+        first_rows(4, 0.5, "new")
+
+
 def test_a_new_run_starts_from_the_rows_of_an_earlier_one(job: dict[str, Any]) -> None:
     model = Recommender(device="meta")
     with connect(model, ratings(), epochs=1, **job) as run:

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from paramserver.torch.adapter.data_edits import flat
 from paramserver.wire.errors import ModelError
-from paramserver.wire.job.program_section import MODEL_PREFIX
+from paramserver.wire.job.program_section import FOLLOWS_INIT, MODEL_PREFIX
 
 #: The name of `digest_of` in a job's fingerprint, and in a file's metadata. It covers the tensors that the file lacks.
 DIGEST_NAME = f"{MODEL_PREFIX}constants"
@@ -26,7 +26,7 @@ _STORABLE_TYPES |= {torch.float16, torch.bfloat16, torch.float32, torch.float64}
 
 def zero_rows_name(table: str) -> str:
     """Return the entry that tells a meta table whose rows begin at 0 from a whole table, whose scale is 0 too."""
-    return f"{MODEL_PREFIX}zero_rows.{table[-200:]}"
+    return f"{FOLLOWS_INIT}.zero_rows.{table[-200:]}"
 
 
 def constants_of(model: nn.Module, trained: Collection[str]) -> dict[str, Tensor]:

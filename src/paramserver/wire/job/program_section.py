@@ -27,6 +27,9 @@ FIXED_SETTINGS: Mapping[str, Mapping[str, Any]] = {
 #: them, so they are compared only if the stored job has them.
 MODEL_PREFIX = "model."
 
+#: An entry of a PyTorch loop with tables on the meta device. It says that their scales follow the program's `nn.init`.
+FOLLOWS_INIT = f"{MODEL_PREFIX}follows_init"
+
 
 class TableShape(Section):
     """An embedding table of a program; see `Table`."""
