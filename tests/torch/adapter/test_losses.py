@@ -167,6 +167,10 @@ EXACT: dict[str, Callable[[Batch], Any]] = {
     "selected parameters": lambda b: b.errors.mean() + 0.3 * b.model.head.weight[[0, 2, 1, 0]].square().sum(),
     "penalty on all rows": lambda b: b.errors.mean() + 0.3 * b.model.tokens(torch.arange(9)).square().sum(),
     "ratio of means": lambda b: tagged(b, lambda: (b.errors.sum(2) * b.mask).mean() / b.mask.double().mean()),
+    "nanmean": lambda b: tagged(b, lambda: torch.where(b.mask, b.errors.sum(2), torch.nan).nanmean()),
+    "other sums": lambda b: 0.03 * (b.scores.norm(1) + b.errors.sum(0).mean() + b.first[:, 0] @ b.first[:, 1]),
+    "density": lambda b: -0.03 * torch.distributions.Normal(b.scores, 1).log_prob(b.values).sum(),
+    "root of each row": lambda b: sum(each.mean().sqrt() for each in b.errors) / b.n,
     "gradient of inputs": with_moved_inputs,
     "summed pieces by rows": lambda b: [each.errors.sum() / b.n for each in b.pieces(2)],
     "summed pieces by tags": lambda b: [each.tagging(reduction="sum") / b.mask.sum() for each in b.pieces(3)],
@@ -196,7 +200,12 @@ UNCLEAR: dict[str, Callable[[Batch], Any]] = {
     "normalised weights": lambda b: (b.errors * (b.values / b.values.sum())).sum(),
     "times a tensor": lambda b: b.errors.sum() * torch.tensor(0.03),
 }
-LOSSES = EXACT | COMPILED | MIXED | UNCLEAR
+JOINT: dict[str, Callable[[Batch], Any]] = {
+    "root of a mean": lambda b: mse_loss(b.scores, b.values).sqrt(),
+    "dice": lambda b: 1 - (b.scores.sigmoid() * b.values).sum() / (b.scores.sigmoid() + b.values).sum(),
+    "norm of rows": lambda b: b.errors.mean() + 0.01 * b.model.tokens(b.x).norm(),
+}
+LOSSES = JOINT | EXACT | COMPILED | MIXED | UNCLEAR
 
 
 def backward(loss: Any) -> Any:
@@ -251,7 +260,7 @@ def compare(job: Job, names: list[str], is_sparse: bool = False) -> dict[str, fl
         pytest.param([*EXACT], 3, False, id="dense"),
         pytest.param(["spatial", "clamped", "autoencoder", "summed pieces by tags"], 2, True, id="table"),
         pytest.param([*COMPILED], 3, False, id="compiled", marks=pytest.mark.long),
-        pytest.param(["weights and a sum", *UNCLEAR], 1, False, id="alone"),
+        pytest.param(["weights and a sum", *UNCLEAR, *JOINT], 1, False, id="alone"),
     ],
 )
 def test_a_loss_gives_the_result_of_its_plain_loop(
@@ -265,6 +274,21 @@ def test_a_loss_gives_the_result_of_its_plain_loop(
 def test_a_loss_that_the_parts_cannot_give_is_refused_at_the_first_push(job: Job, name: str) -> None:
     with pytest.raises(ps.ModelError, match="pass split=False" if name in MIXED else "batch_size / len"):
         train(job | {"workers": 3}, lambda run, b: run.push(backward(LOSSES[name](b))), Tagger(), loader())
+
+
+@pytest.mark.parametrize("name", JOINT)
+def test_a_loss_that_is_not_linear_in_its_rows_is_refused(job: Job, name: str) -> None:
+    with pytest.raises(ps.ModelError, match="not linear"):
+        train(job | {"workers": 3}, lambda run, b: run.push(backward(LOSSES[name](b))), Tagger(), loader())
+
+
+def test_a_backward_pass_from_many_losses_is_refused(job: Job) -> None:
+    def step(run: Any, b: Batch) -> None:
+        b.errors.backward(torch.ones_like(b.errors))
+        run.push()
+
+    with pytest.raises(ps.ModelError, match="passes a gradient"):
+        train(job | {"workers": 2}, step, Tagger(), loader())
 
 
 def test_a_round_factor_that_equals_one_over_the_rows_is_refused(job: Job) -> None:
@@ -292,6 +316,16 @@ def follow_advice(job: Job) -> dict[str, float]:
 
         return step
 
+    def from_many_losses(run: Any, b: Batch) -> None:
+        b.errors.backward(torch.full_like(b.errors, 1 / b.errors.numel()))
+        run.push(samples=b.n)
+
+    def with_factor(run: Any, b: Batch) -> None:
+        b.weighted().backward(torch.tensor(2.0).double())
+        run.push()
+
+    root = JOINT["root of a mean"]
+
     def tenth(b: Batch) -> Any:
         return 0.1 * b.errors.mean((1, 2)).sum()
 
@@ -313,6 +347,9 @@ def follow_advice(job: Job) -> dict[str, float]:
     return {
         "split=False": difference(mixed, pushing(mixed), whole, accumulated=2),
         "as DDP": difference(lambda b: sum(map(mixed, b.pieces(6))) / 2, pushing(mixed, lambda b: b.n), whole),
+        "roots of parts": difference(lambda b: sum(map(root, b.pieces(6))) / 2, pushing(root, lambda b: b.n), whole),
+        "given gradient": difference(lambda b: b.errors.mean(), from_many_losses, loader()),
+        "given factor": difference(lambda b: 2 * b.weighted(), with_factor, loader()),
         "no batch": difference(with_fixed_points, pushing(with_fixed_points, lambda b: b.n), loader()),
         "a count": difference(by_count, pushing(by_count, count), loader()),
         **{

@@ -20,6 +20,12 @@ from paramserver.wire.errors import ModelError
 #: The weight of a rank without a target. With 0, a step in which no rank has one would lose a penalty's gradient.
 NO_TARGETS = 2.0**-70
 
+_GIVEN_GRADIENT = (
+    "the loop passes a gradient to backward(), so its loss may be a mean or a sum over this rank's part of the batch. "
+    "Call backward() on the loss itself. If it is a mean, you can instead pass its number of terms to run.push, as in "
+    "samples=len(x)"
+)
+
 
 class Factors:
     """Tells `0.01 * x.sum()` from `1 / len(x) * x.sum()` on a part of 100 rows, by the steps with other parts."""
@@ -66,6 +72,12 @@ def denominator_of(terms: Sequence[Term], part: Part, is_zero: Callable[[], bool
     rows = len(part.rows)
     if sum(term.piece for term in terms) == rows < part.batch_size:
         raise ModelError(_explain_unclear("computed in pieces"))
+    if terms[0].node is None and rows < part.batch_size:
+        raise ModelError(_GIVEN_GRADIENT)
+    # With one such term for each row, the loop has computed its rows apart.
+    joint = [term for term in terms if term.kind == "joint" and all(map(float, term.factors))]
+    if 0 < len(joint) < rows < part.batch_size:
+        raise ModelError(_explain_joint(operation(joint[0].node)))
     if len(terms) > 1 or terms[0].factors:
         of_batch = [term for term in terms if term.kind != "penalty"]
         # A loop may multiply a term by 0 to switch it off, or to stand in for a loss without targets.
@@ -192,6 +204,14 @@ def _explain_mixed(denominators: Sequence[float], rows: int) -> str:
         "parts of a batch do not give the gradient of the whole batch. Use one rank, or pass split=False to connect: "
         "a step then accumulates one whole batch from each rank. If the odd term does not use the batch, or to "
         "average the losses of the parts as DDP does, pass samples=len(x) to run.push"
+    )
+
+
+def _explain_joint(name: str) -> str:
+    return (
+        f"the loss combines the rows of its batch in a way that is not linear ({name}), as RMSE, Dice and norms do, so "
+        "the ranks' parts do not give the gradient of the whole batch. Use one rank. To compute it on each part, as "
+        "DDP does, pass samples=len(x) to run.push"
     )
 
 

@@ -133,6 +133,14 @@ def _pools_rows(node: Node, is_sum: bool, rows: int) -> bool:
     return 0 in axes or (is_sum and (shape[0] != rows or any(shape[axis] == rows for axis in axes)))
 
 
+def sums_only_rows(node: Node, rows: int) -> bool:
+    """Return whether a node is `x.sum(0)`, and that axis has the rows. Sequences may have them on the second."""
+    if operation(node) != "Sum" or getattr(node, "_saved_dim", None) != (0,):
+        return False
+    first, *others = node._saved_self_sym_sizes
+    return first == rows and others[:1] != [rows] and not has_averaged_rows(node, True, rows)
+
+
 def _divides_by_rows(name: str, operand: Tensor | float, rows: int) -> bool:
     if isinstance(operand, Tensor):
         return name == "Div" and operand.numel() == 1
@@ -141,7 +149,7 @@ def _divides_by_rows(name: str, operand: Tensor | float, rows: int) -> bool:
 
 
 def runs_over_rows(top: Node, rows: int) -> bool:
-    """Return whether a sum has values of each row. It may instead be a penalty, such as `weight[ids].sum()`."""
+    """Return whether a term has values of each row. It may instead be a penalty, such as `weight[ids].sum()`."""
     inner = (node for node in _below(top, _ends_model) if node.next_functions)
     return any(rows in each.shape for node in inner for each in node._input_metadata)
 

@@ -59,9 +59,11 @@ class Share:
             # The earlier passes were for the inputs, as in adversarial training.
             self.begin_step(part)
         terms = []
-        for loss in tensors if isinstance(tensors, (list, tuple)) else (tensors,):
-            if grad_tensors is None and isinstance(loss, Tensor):
-                terms += terms_of(loss.grad_fn, len(part.rows))
+        losses = tensors if isinstance(tensors, (list, tuple)) else (tensors,)
+        given = grad_tensors if isinstance(grad_tensors, (list, tuple)) else (grad_tensors,) * len(losses)
+        for loss, factor in zip(losses, given, strict=False):
+            if isinstance(loss, Tensor) and loss.numel() == 1:
+                terms += terms_of(loss.grad_fn, len(part.rows), () if factor is None else (factor,))
                 self._losses.append(loss)
             else:
                 terms.append(Term(None, "other"))

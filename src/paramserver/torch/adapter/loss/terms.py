@@ -13,14 +13,18 @@ from paramserver.torch.adapter.loss.compiled import compiled_denominator
 from paramserver.torch.adapter.loss.graph import Node, operation, uses_batch
 
 #: A penalty does not depend on the batch. A term is "other" if the graph does not tell, and then counts by the rows.
-Kind = Literal["mean", "sum", "penalty", "other"]
+#: A "joint" term, such as the root of a mean, is not the sum of anything that the ranks could compute apart.
+Kind = Literal["mean", "sum", "penalty", "joint", "other"]
 #: Returns the denominator that a node has saved, if it has one. This can wait for a GPU.
 Denominator = Callable[[], float] | None
 
 #: Operations that pass single numbers on, or add them up.
 _LINEAR = {"Add", "Sub", "Rsub", "Neg", "ToCopy", "Clone", "View", "Unsqueeze", "Squeeze", "Stack", "Cat"}
 #: The kind of a term, by its operation or by the `reduction` of one of PyTorch's losses.
-_REDUCTIONS: dict[str | int, Kind] = {"Mean": "mean", "Sum": "sum", 1: "mean", 2: "sum"}
+_REDUCTIONS: dict[str | int, Kind] = {"Mean": "mean", "Sum": "sum", "Nansum": "sum", 1: "mean", 2: "sum"}
+#: Operations that make a term "joint" if their single result depends on all rows.
+_NOT_LINEAR = {"Sqrt", "Rsqrt", "Pow", "Exp", "Log", "Log2", "Log10", "Log1P", "Mul", "Div", "Reciprocal"}
+_NOT_LINEAR |= {"LinalgVectorNorm", "Norm", "Std", "Var", "Logsumexp"}
 
 
 class Term(NamedTuple):
@@ -38,10 +42,10 @@ class Term(NamedTuple):
     piece: int = 0
 
 
-def terms_of(node: Node, rows: int) -> list[Term]:
+def terms_of(node: Node, rows: int, factors: tuple[Tensor | float, ...] = ()) -> list[Term]:
     """Return the terms of a single number that was computed from `rows` rows. Their order depends only on the code."""
     terms = []
-    pending: list[tuple[Node, Any, Any]] = [(node, (), ())]
+    pending: list[tuple[Node, Any, Any]] = [(node, factors, ())]
     seen = {None}
     while pending:
         node, factors, divisors = pending.pop()
@@ -91,15 +95,19 @@ def _reduction(node: Node, child: Node, rows: int) -> tuple[Kind, tuple[int, ...
         return "other", (), compiled_denominator(node, rows)
     if name == "Mean" and operation(child) == "Mean":
         return _reduction(child, child.next_functions[0][0], rows)
+    if name == "Mean" and graph.sums_only_rows(child, rows):
+        return "sum", (math.prod(child._saved_self_sym_sizes), rows), None
     if kind := _REDUCTIONS.get(name):
-        shape = node._saved_self_sym_sizes
+        shape = node._saved_self.shape if name == "Nansum" else node._saved_self_sym_sizes
     elif kind := _REDUCTIONS.get(getattr(node, "_saved_reduction", 0)):
         shape = node._saved_self.shape
     elif name == "Pow" and getattr(child, "_saved_ord", math.nan) == getattr(node, "_saved_exponent", None):
         # `x.norm() ** 2` is a sum of squares.
         kind, shape, node = "sum", child._saved_self.shape, child
+    elif getattr(node, "_saved_ord", None) == 1 or (name == "Dot" and all(each for each, _ in node.next_functions)):
+        kind, shape = "sum", node._saved_self.shape
     else:
-        return "other", (), None
+        return "joint" if name in _NOT_LINEAR and graph.runs_over_rows(node, rows) else "other", (), None
     size = math.prod(shape)
     if not is_on_layer and graph.has_averaged_rows(node, kind == "sum", rows):
         return "other", (), None
