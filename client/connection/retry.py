@@ -7,6 +7,7 @@ import math
 import os
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any, TypeVar
@@ -230,6 +231,8 @@ def stream_replies(call: Any, silence_s: float, address: str) -> Iterator[Any]:
     deadline = time.monotonic() + silence_s
     ended = threading.Event()
     meter = start_receive_meter(address)
+    # The thread ends a moment after the call, and must not keep it alive until then.
+    guarded = weakref.ref(call)
 
     def guard() -> None:
         wait_s = silence_s
@@ -237,7 +240,8 @@ def stream_replies(call: Any, silence_s: float, address: str) -> Iterator[Any]:
             wait_s = min(deadline - time.monotonic(), silence_s)
             # Cancel only if the socket is idle too, because a large reply may still be arriving.
             if wait_s <= 0 and (wait_s := silence_s - meter.idle_s()) <= 0:
-                call.cancel()
+                if (silent := guarded()) is not None:
+                    silent.cancel()
                 return
 
     threading.Thread(target=guard, name="silence", daemon=True).start()
