@@ -30,6 +30,7 @@ import paramserver as ps
 from benchmarks import page
 from benchmarks.usage import private_bytes, processor_s
 from paramserver.client.connection.retry import wait_for_address
+from paramserver.server.engine.health.participation import MIN_STEPS
 from paramserver.system.sockets import raise_descriptor_limit
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 from paramserver.wire.transport import shared_memory
@@ -74,8 +75,9 @@ def run_ranks(address: str, mode: str, ranks: range, workers: int, driver: Conne
     barrier = threading.Barrier(len(ranks), wait_for_driver)
     settings: dict[str, Any] = {"steps": STEPS + 1, "mode": mode, "learning_rate": 1.0, "reduce": "mean"}
     if mode == "async":
-        # In so short a job, a rank could otherwise lead by only three steps.
-        settings["staleness"] = STEPS
+        # In so short a job, a rank could otherwise lead by only three steps. With a longer lead than this, a busy
+        # machine can keep ranks from their first push until the server rightly warns of them.
+        settings["staleness"] = MIN_STEPS - 1
     # Rank r always pushes r + 1, and a step subtracts the mean of the pushes.
     expected = -(STEPS + 1) * (workers + 1) / 2
 
