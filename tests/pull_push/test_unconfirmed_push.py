@@ -7,6 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
+import paramserver as ps
+from paramserver.pull_push.calls import Calls
 from paramserver.pull_push.step_source import StepSource
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.program import program_job
@@ -62,3 +64,25 @@ def test_a_step_that_is_repeated_is_reported_once(
     text = warnings_after(settings, steps, caplog)
     assert text.count("step 4") == 1
     assert "was lost" in text
+
+
+def test_a_result_that_was_trained_again_while_it_was_read_does_not_hide_a_lost_push(address, monkeypatch):
+    """A damaged snapshot undoes the last push, and other ranks reach the same version before the read succeeds."""
+    read, poll, has_read = Calls.read, Calls.poll, []
+
+    def late_read(*arguments):
+        has_read.append(True)
+        return read(*arguments)
+
+    def poll_after_fallback(*arguments):
+        progress = poll(*arguments)
+        if has_read:
+            progress.clocks[0] = 1
+        return progress
+
+    monkeypatch.setattr(Calls, "read", late_read)
+    monkeypatch.setattr(Calls, "poll", poll_after_fallback)
+    settings = {"init": {"w": 0.0}, "workers": 1, "rank": 0, "steps": 2, "mode": "async", "repeat": False}
+    with pytest.raises(ps.RolledBack, match="push of step 1"), ps.connect(address, "again", **settings) as server:  # noqa: PT012
+        for _ in server.steps():
+            server.push({"w": 1.0})
