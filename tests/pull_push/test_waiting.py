@@ -63,7 +63,8 @@ def test_the_answer_has_only_the_clocks_that_the_caller_needs(address: str, poll
     workers = [in_thread(count, address, "clocks", workers=3, rank=rank) for rank in range(3)]
     assert [each.result()[1] for each in workers] == [5] * 3
     ends = [dict(each.clocks) for each in polls if each.state == pb.JOB_STATE_DONE]
-    assert sorted(ends, key=min) == [{0: 5}, {1: 5}, {2: 5}]
+    # Each worker asks before and after it reads the result.
+    assert sorted(ends, key=min) == [{0: 5}, {0: 5}, {1: 5}, {1: 5}, {2: 5}, {2: 5}]
 
 
 def test_shards_that_do_not_exist_have_no_clocks(address: str) -> None:
