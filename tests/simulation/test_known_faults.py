@@ -22,9 +22,11 @@ from paramserver.snapshots.snapshot import parse
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.worker.exchange.server import Server
+from paramserver.worker.exchange.stream import Stream
 from tests.simulation.disk import Place
 from tests.simulation.focuses import Focus
 from tests.simulation.host import STATE, Host
+from tests.simulation.loop import Process
 from tests.simulation.network import WORK_TAG, Context, Network
 from tests.simulation.oracle import Policy, Violation
 from tests.simulation.scenario import Fault, Life, Scenario, as_program, draw_job
@@ -846,6 +848,39 @@ def test_a_fallback_is_not_reported_again_if_the_coordinator_restarts_before_the
         assert (rollback.from_version, rollback.to_version) == (0, 0)
 
     world_of_programs(2, ranks=1).run(story)
+
+
+@pytest.mark.parametrize("servers", [2, 3])
+def test_a_worker_that_asks_a_follower_for_the_theta_of_a_failed_run_joins_the_resumed_one(
+    monkeypatch: pytest.MonkeyPatch, servers: int
+) -> None:
+    """The failed run has no snapshot, so the resumed job has no θ until the waiting worker's site has joined."""
+    pull, held, resumed = Server.pull, set[Stream](), []
+
+    async def pull_late(server: Server, version: int, in_step: bool) -> None:
+        if Process.current is world.workers.started[0].process and not resumed:
+            held.add(server.stream)
+            await until(lambda: resumed)
+        await pull(server, version, in_step)
+
+    async def story(world: World) -> None:
+        [user] = world.users
+        await until(lambda: len(world.workers.alive) == 2)
+        world.workers.started[1].fails = True
+        await user.submit()
+        world.hosts[0].disk_fault = lambda _: errno.EIO
+        assert await user.watch() == "failed"
+        assert len(held) == servers - 1
+        await asyncio.sleep(0.5)
+        world.hosts[0].disk_fault = None
+        assert await user.resume(None)
+        resumed.append(True)
+        assert await user.watch() == "done"
+
+    monkeypatch.setattr(Server, "pull", pull_late)
+    job = draw_job(Random(0), replace(PLAIN, modes=("sync",)), 2, 1, "snapshot", servers)
+    world = new_world(servers, workers=2, lives=(Life(job, None, math.inf, False, True),))
+    world.run(story)
 
 
 def test_a_late_answer_to_set_may_show_only_a_policy_from_the_time_of_its_request() -> None:
