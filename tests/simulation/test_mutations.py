@@ -18,6 +18,8 @@ ORDINARY_SEEDS = 1000
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 @pytest.mark.ci
+# Any new message reorders every run, so a mutation's seed may stop exposing it. Leave time for the whole search.
+@pytest.mark.timeout(2 * ORDINARY_SEEDS)
 def test_the_simulation_finds_each_mutation(mutation: Mutation) -> None:
     # The seed passes without the mutation. This comes first, to expose the same bug however it is written.
     World(mutation.seed, focus=mutation.focus).run()
